@@ -25,7 +25,7 @@ impl Lab {
     /// # Errors
     /// As [`Lab::form_cluster`].
     pub fn form_cluster_of(&self, count: usize) -> Result<()> {
-        // A release trusts every address.
+        // The previous release trusts every address, and lacks the flag.
         let flags =
             if self.host(1).has_release() { &[][..] } else { &["--trusted", Self::TRUSTED] };
         self.form_cluster_with(count, flags)
@@ -84,22 +84,20 @@ impl Lab {
     /// programmed them in the kernel. While a host is down or cut off, this covers the records of
     /// the hosts that each agent can reach.
     ///
-    /// Releases before 0.2.0 do not wait for a reconcile pass, so their kernels may lag.
-    ///
     /// # Errors
     /// The wait times out.
     pub fn converged(&self) -> Result<()> {
         let (running, stopped): (Vec<_>, Vec<_>) =
             self.hosts().iter().partition(|host| host.has_agent());
-        // Older releases compare with one peer a second.
+        // Each peer adds a comparison.
         let deadline = Duration::from_secs(20 + 2 * running.len() as u64);
         let timeout = format!("{}s", with_margin(deadline).as_secs());
         let mut wait = vec!["wait", "--converged", "--timeout", &timeout];
         if self.is_cut() || stopped.iter().any(|host| host.data_dir().exists()) {
             wait.push("--reachable");
         }
-        // In a release or a large cluster, `wait` trusts earlier comparisons, so only the writer of
-        // a record notices that a peer lacks it. The first round therefore delivers the records.
+        // In a large cluster, `wait` trusts earlier comparisons, so only the writer of a record
+        // notices that a peer lacks it. The first round therefore delivers the records.
         for args in [wait.clone(), [&wait[..], &["--in-sync"]].concat()] {
             let jobs = running.iter().map(|host| host.spawn(&args)).collect::<Result<Vec<_>>>()?;
             for (host, job) in running.iter().zip(jobs) {

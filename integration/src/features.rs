@@ -163,10 +163,8 @@ pub(crate) fn is_expected(feature: Feature) -> bool {
 
 fn probe() -> BTreeMap<Feature, String> {
     let mut lacking = BTreeMap::new();
-    for release in Release::ALL {
-        if let Err(error) = release.binary() {
-            lacking.insert(Feature::Released(release), format!("{error:#}"));
-        }
+    if let Err(error) = Release::Previous.binary() {
+        lacking.insert(Feature::Released(Release::Previous), format!("{error:#}"));
     }
     if let Err(error) = current_docker_programs() {
         lacking.insert(Feature::CurrentDocker, format!("{error:#}"));

@@ -179,9 +179,7 @@ impl Host {
     /// # Errors
     /// The agent does not respond.
     pub fn local_status(&self) -> Result<Value> {
-        let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_old = release.is_some_and(|release| release < Release::Fourth);
-        self.json(if is_old { &["status"] } else { &["status", "--local"] })
+        self.json(&["status", "--local"])
     }
 
     /// Waits until this host reports the problem `code`. If `is_reported` is false, waits until the

@@ -1,76 +1,42 @@
-//! The build of overlayd under test, and the releases that `integration/released.sh` builds.
+//! The build of overlayd under test, and the release that `integration/released.sh` builds.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
-/// A released commit.
+/// A released commit that hosts can upgrade from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
-    /// The first release, c01ca53.
-    First,
-    /// The second release, 109a418: the last one with protocol level 2.
-    Second,
-    /// The third release, 6f949a0a (0.2.0), with protocol level 3.
-    Third,
-    /// The fourth release, 033f7ad9 (0.3.0), with protocol level 4.
-    Fourth,
-    /// The fifth release, d38cd084 (0.4.0), with protocol level 5.
-    Fifth,
     /// The previous release, 4d9c86c2 (0.5.0), with protocol level 6.
     Previous,
 }
 
 impl Release {
-    /// Every release, oldest first.
-    pub const ALL: [Self; 6] =
-        [Self::First, Self::Second, Self::Third, Self::Fourth, Self::Fifth, Self::Previous];
-
     /// The abbreviated commit.
     pub fn commit(self) -> &'static str {
-        match self {
-            Self::First => "c01ca53",
-            Self::Second => "109a418",
-            Self::Third => "6f949a0a",
-            Self::Fourth => "033f7ad9",
-            Self::Fifth => "d38cd084",
-            Self::Previous => "4d9c86c2",
-        }
+        "4d9c86c2"
     }
 
     /// The version that it reports.
     pub fn version(self) -> &'static str {
-        match self {
-            Self::First | Self::Second => "0.1.0",
-            Self::Third => "0.2.0",
-            Self::Fourth => "0.3.0",
-            Self::Fifth => "0.4.0",
-            Self::Previous => "0.5.0",
-        }
+        "0.5.0"
     }
 
     /// The highest protocol level that it supports.
     pub fn level(self) -> u64 {
-        match self {
-            Self::First => 1,
-            Self::Second => 2,
-            Self::Third => 3,
-            Self::Fourth => 4,
-            Self::Fifth => 5,
-            Self::Previous => 6,
-        }
+        6
     }
 
-    /// The path of its binary. `OVERLAYD_PREVIOUS_BIN` replaces that of the previous release.
+    /// The path of its binary. `OVERLAYD_PREVIOUS_BIN` replaces it.
     ///
     /// # Errors
     /// It has not been built.
     pub fn binary(self) -> Result<PathBuf> {
-        if let (Self::Previous, Some(path)) = (self, std::env::var_os("OVERLAYD_PREVIOUS_BIN")) {
+        if let Some(path) = std::env::var_os("OVERLAYD_PREVIOUS_BIN") {
             return Ok(path.into());
         }
         let path = target_directory()?.join("released").join(format!("overlayd-{}", self.commit()));
-        ensure!(path.is_file(), "not built: run integration/released.sh {}", self.commit());
+        ensure!(path.is_file(), "not built: run integration/released.sh");
         Ok(path)
     }
 }

@@ -20,7 +20,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier(),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
             .full_tier()
-            .needs_release(Release::Second),
+            .needs_release(Release::Previous),
         Scenario::new("backup::a_manager_is_restored_among_previous_releases", 3, old_peers)
             .full_tier()
             .needs_release(Release::Previous),
@@ -256,10 +256,10 @@ fn running(lab: &Lab) -> Result<()> {
     eventually("the endpoint is still attached", SOON, || c.ping("d"))
 }
 
-/// Host 1 runs release 109a418, which drops the records that a newer log head does not cover.
+/// Host 2 writes on a log that lacks records, and gets them back from the previous release.
 fn trusted(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    h1.install(Some(Release::Second));
+    h1.install(Some(Release::Previous));
     lab.form_cluster()?;
     // From here on host 2 owns ranges, so it can create a network while it is cut off.
     create_network(lab, h2, "early")?;

@@ -19,9 +19,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .full_tier()
         .needs_release(Release::Previous),
-        Scenario::new("fast_path::upgrade_from_109a418_and_rollback", 2, release_without_it)
-            .full_tier()
-            .needs_release(Release::Second),
     ]
 }
 
@@ -105,42 +102,12 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// 109a418 has no fast path, and does not know the filters that a rollback leaves.
-fn release_without_it(lab: &Lab) -> Result<()> {
-    let (h1, h2) = (lab.host(1), lab.host(2));
-    lab.hosts().iter().try_for_each(|host| host.configure("fast_path", None))?;
-    h1.install(Some(Release::Second));
-    lab.form_cluster()?;
-    h1.apply(STACK)?;
-    let client = h1.run("shop_back", "client", &["sleep", "600"])?;
-    is_postponed_by_an_upgrade(h1)?;
-    let far = server(h2, "far", &[])?;
-    takes(Path::Fast, &[h1, h2], &client, far.v4())?;
-
-    h2.switch_to(Some(Release::Second))?;
-    takes(Path::Bridge, &[h2], &client, far.v4())?;
-    policy_cuts(h1, &client, "far", &far)?;
-    off_removes_the_filters(h2)
-}
-
 fn off_removes_the_filters(host: &Host) -> Result<()> {
     ensure!(has_filter(host)?, "nothing is left for `off` to remove");
     host.configure("fast_path", Some("off"))?;
     host.switch_to(None)?;
     ensure!(!has_filter(host)?, "`off` left a filter");
     Ok(())
-}
-
-/// Adding a qdisc drops packets, so `fast_path: auto` adds none while endpoints from release
-/// 109a418 run. This function then sets `fast_path: on`, which adds the qdisc anyway.
-fn is_postponed_by_an_upgrade(host: &Host) -> Result<()> {
-    host.switch_to(None)?;
-    host.expect_no_drift(SOON)?;
-    let status = host.overlayd(&["status", "--local"])?.ok()?;
-    ensure!(status.contains("not active: endpoints were running without it"), "{status}");
-    ensure!(!status.contains("fast_path_unavailable") && !has_filter(host)?, "{status}");
-    host.configure("fast_path", Some("on"))?;
-    host.switch_to(None)
 }
 
 fn is_observable(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {

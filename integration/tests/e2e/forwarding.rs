@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use integration::{
-    Feature, Host, Lab, Namespace, Release, Sandbox, Scenario, eventually, eventually_equals,
+    Feature, Host, Lab, Namespace, Sandbox, Scenario, eventually, eventually_equals,
 };
 
 use crate::firewalls::dockerd;
@@ -17,9 +17,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("forwarding::a_router_stays_a_router", 1, router),
         Scenario::new("forwarding::docker_started_later_sets_its_drop_policy", 1, docker_later)
             .needs(&firewalls),
-        Scenario::new("forwarding::a_setting_from_109a418_is_reported", 1, inherited)
-            .full_tier()
-            .needs_release(Release::Second),
     ]
 }
 
@@ -39,7 +36,6 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     host.kill_agent()?;
     ensure!(routed(lab) == [false; 2], "the restriction needs a running agent");
     host.start_agent(&[])?;
-    ensure!(inherited_hint(host)?.is_none(), "a restart is not an upgrade");
 
     // Other software enables forwarding, and the operator disables it again.
     set(host, "1")?;
@@ -99,25 +95,6 @@ fn docker_later(lab: &Lab) -> Result<()> {
     })?;
     ensure!(!routed(lab)[0], "a neighbour reaches the private network");
     docker.stop()
-}
-
-fn inherited(lab: &Lab) -> Result<()> {
-    let host = multi_homed(lab)?;
-    host.install(Some(Release::Second));
-    let client = start(lab)?;
-    becomes_routed(lab, [true; 2])?;
-    host.switch_to(None)?;
-    host.overlayd(&["wait", "--in-sync"])?.ok()?;
-    host.stop_agent()?;
-    host.start_agent(&[])?;
-    ensure!(routed(lab) == [true; 2], "the upgrade changed what the host forwards");
-
-    let hint = inherited_hint(host)?.context("the open router is not reported")?;
-    let command = hint.split([';', ':']).find(|part| part.starts_with(" sysctl "));
-    host.exec(&["sh", "-c", command.with_context(|| hint.clone())?])?;
-    becomes_routed(lab, [false; 2])?;
-    ensure!(inherited_hint(host)?.is_none(), "the problem outlasts its remedy");
-    gets_out(lab, &client)
 }
 
 /// Turns forwarding off on host 1 and gives it a private network on `eth1`, which the lab's router
@@ -185,11 +162,6 @@ fn routed(lab: &Lab) -> [bool; 2] {
 
 fn becomes_routed(lab: &Lab, expected: [bool; 2]) -> Result<()> {
     eventually_equals(&format!("routing is {expected:?}"), TIMEOUT, expected, || Ok(routed(lab)))
-}
-
-fn inherited_hint(host: &Host) -> Result<Option<String>> {
-    let problem = crate::restored::problem(host, "forwarding_inherited")?;
-    Ok(problem.and_then(|problem| problem["hint"].as_str().map(str::to_owned)))
 }
 
 fn set(host: &Host, value: &str) -> Result<()> {

@@ -4,12 +4,10 @@ mod probes;
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::Release::{Fifth, First, Previous, Second, Third};
 use integration::{
     Feature, Host, Job, Lab, Namespace, Release, Sandbox, Scenario, binary, eventually,
 };
@@ -21,38 +19,28 @@ use crate::machine::{Machine, shared};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let systemd = [Feature::OVERLAY, &[Feature::Systemd]].concat();
-    let from = |release, name, hosts, test| {
-        Scenario::new(&format!("keeper_upgrade::{name}"), hosts, test).needs_release(release)
-    };
     vec![
-        from(Previous, "from_the_previous_release_and_back", 2, |lab| up_and_back(lab, Previous))
-            .full_tier(),
-        from(Fifth, "from_d38cd084_and_back", 2, |lab| up_and_back(lab, Fifth)).full_tier(),
-        from(Third, "from_6f949a0a_and_back", 2, |lab| up_and_back(lab, Third)).full_tier(),
-        from(Second, "from_109a418_and_back", 2, |lab| up_and_back(lab, Second)).full_tier(),
-        from(First, "from_the_first_release", 1, from_first).full_tier(),
+        Scenario::new("keeper_upgrade::from_the_previous_release_and_back", 2, up_and_back)
+            .full_tier()
+            .needs_release(Release::Previous),
         Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed),
-        from(Previous, "without_ptrace_the_old_keeper_stays", 1, |lab| denied(lab, Previous))
-            .full_tier(),
-        from(Second, "without_ptrace_109a418_stays", 1, |lab| denied(lab, Second)).full_tier(),
-        Scenario::new("keeper_upgrade::successor_is_the_main_process_of_the_unit", 1, |lab| {
-            under_systemd(lab, Previous)
-        })
+        Scenario::new("keeper_upgrade::without_ptrace_the_old_keeper_stays", 1, denied)
+            .full_tier()
+            .needs_release(Release::Previous),
+        Scenario::new(
+            "keeper_upgrade::successor_is_the_main_process_of_the_unit",
+            1,
+            under_systemd,
+        )
         .needs(&systemd)
-        .needs_release(Previous),
-        Scenario::new("keeper_upgrade::from_109a418_under_systemd", 1, |lab| {
-            under_systemd(lab, Second)
-        })
-        .full_tier()
-        .needs(&systemd)
-        .needs_release(Second),
+        .needs_release(Release::Previous),
     ]
 }
 
-fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
+fn up_and_back(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     for host in lab.hosts() {
-        host.install(Some(release));
+        host.install(Some(Release::Previous));
     }
     let (a, mut probes) = start(lab)?;
     h2.expect_network("app")?;
@@ -67,7 +55,6 @@ fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     let upgraded = replaced(h1, released, &binary()?)?;
     probes.advance()?;
     accepts_changes(h1, &a, "after-upgrade")?;
-    releases_port_53(h1)?;
     let log = fs::read_to_string(h1.run_dir().join("keeper.log"))?;
     let drain = log.split_once("draining").and_then(|(_, rest)| rest.split_once("keeper is ready"));
     let has_agent = drain.is_some_and(|(during, _)| during.contains("role=Agent"));
@@ -77,31 +64,14 @@ fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     accepts_changes(h1, &a, "after-restart")?;
     ensure!(keeper(h1)? == upgraded, "an agent of the same build replaced the keeper");
 
-    h1.switch_to(Some(release))?;
-    // Release 109a418 keeps whichever keeper is running. Later releases replace it with their own.
-    let expected =
-        if release == Second { upgraded } else { replaced(h1, upgraded, &release.binary()?)? };
+    h1.switch_to(Some(Release::Previous))?;
+    let rolled_back = replaced(h1, upgraded, &Release::Previous.binary()?)?;
     accepts_changes(h1, &a, "after-rollback")?;
-    ensure!(keeper(h1)? == expected, "the released agent replaced the keeper");
+    ensure!(keeper(h1)? == rolled_back, "the released agent replaced its own keeper");
     probes.advance()?;
 
     h1.switch_to(None)?;
-    releases_port_53(h1)?;
-    probes.finish()
-}
-
-fn from_first(lab: &Lab) -> Result<()> {
-    let h1 = lab.host(1);
-    h1.install(Some(First));
-    lab.form_cluster()?;
-    h1.apply(STACK)?;
-    let mut probes = Probes::default();
-    probes.rival(h1.namespace());
-    probes.advance()?;
-    let old = keeper(h1)?;
-    h1.switch_to(None)?;
-    replaced(h1, old, &binary()?)?;
-    h1.run("shop_front", "a", &["sleep", "600"])?.resolve("a", 4)?;
+    replaced(h1, rolled_back, &binary()?)?;
     probes.finish()
 }
 
@@ -154,9 +124,9 @@ fn killed(lab: &Lab) -> Result<()> {
     probes.finish()
 }
 
-fn denied(lab: &Lab, release: Release) -> Result<()> {
+fn denied(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(release));
+    h1.install(Some(Release::Previous));
     let (_a, probes) = start(lab)?;
     let old = keeper(h1)?;
     h1.stop_agent()?;
@@ -164,7 +134,6 @@ fn denied(lab: &Lab, release: Release) -> Result<()> {
     let wrapper = ["setpriv", "--bounding-set", "-sys_ptrace"];
     let _agent = start_agent(h1, &wrapper, &binary()?)?;
     upgrade_problem(h1, "CAP_SYS_PTRACE")?;
-    releases_port_53(h1)?;
     h1.overlayd(&["network", "create", "later"])?.ok()?;
     // Run the sandbox under the same wrapper, because the agent cannot enter the namespace of a
     // process that has more capabilities than the agent.
@@ -174,11 +143,11 @@ fn denied(lab: &Lab, release: Release) -> Result<()> {
     probes.finish()
 }
 
-fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
+fn under_systemd(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     let files = shared(lab);
     fs::create_dir(&files)?;
-    fs::copy(release.binary()?, files.join("previous"))?;
+    fs::copy(Release::Previous.binary()?, files.join("previous"))?;
     fs::copy(binary()?, files.join("current"))?;
     other_build(&files)?;
     fs::write(files.join("overlayd-keeper.service"), RELEASED_KEEPER_UNIT)?;
@@ -321,17 +290,6 @@ fn accepts_changes(host: &Host, client: &Sandbox, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until another server can bind port 53 on all addresses.
-fn releases_port_53(host: &Host) -> Result<()> {
-    eventually("port 53 is free", TIMEOUT, || {
-        host.namespace().within(|| {
-            UdpSocket::bind("0.0.0.0:53")?;
-            TcpListener::bind("0.0.0.0:53")?;
-            Ok(())
-        })
-    })
-}
-
 /// Waits until `status` gives this reason for an old keeper, and the command that restarts it.
 fn upgrade_problem(host: &Host, reason: &str) -> Result<()> {
     eventually("status reports the old keeper", TIMEOUT, || {
@@ -352,8 +310,8 @@ const STACK: &str = "name: shop
 services: {web: {networks: [front], ports: ['8080:80', '8080:80/udp']}}
 networks: {front: {}}
 ";
-/// The settings of 109a418's units. A running keeper was started from them, whatever is installed
-/// later.
+/// The settings of the previous release's units. A running keeper was started from them, whatever
+/// is installed later.
 const RELEASED_KEEPER_UNIT: &str = "[Service]
 Type=notify
 ExecStartPre=/bin/mkdir -p -m 0750 /run/overlayd

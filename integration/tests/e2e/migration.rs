@@ -1,4 +1,4 @@
-//! Data that released binaries wrote: committed data directories, running endpoints, and damaged
+//! Data that released binaries wrote: the fixtures in `tests/data`, running endpoints, and damaged
 //! state files.
 
 use std::fs;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{
-    Engine, Feature, Host, Lab, Namespace, Release, Scenario, eventually, eventually_empty,
-    fetch_compose,
+    Engine, Feature, Finished, Host, Lab, Namespace, Release, Scenario, eventually,
+    eventually_empty, fetch_compose,
 };
 use serde_json::{Value, json};
 
@@ -19,74 +19,118 @@ use crate::names::SERVER;
 use crate::restored::problem;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
+    let with_docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("migration::data_of_c01ca53_opens_whole", 2, |lab| {
-            data_of_first_release(lab, Archive::Original)
+            opens_whole(lab, "c01ca53", Archive::Original)
         }),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
-            data_of(lab, Release::Second, Archive::Original).map(drop)
+            opens_whole(lab, "109a418", Archive::Original)
         }),
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
-            data_of(lab, Release::Third, Archive::Original).map(drop)
+            opens_whole(lab, "6f949a0a", Archive::Original)
         }),
         Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, |lab| {
-            data_of_level_4(lab, Release::Fourth, Archive::Original).map(drop)
+            opens_whole(lab, "033f7ad9", Archive::Original)
         }),
         Scenario::new("migration::data_of_d38cd084_opens_whole", 2, |lab| {
-            data_of_level_5(lab, Release::Fifth, Archive::Original)
+            opens_whole(lab, "d38cd084", Archive::Original)
         }),
         Scenario::new("migration::data_of_c01ca53_opens_whole_after_4d9c86c2", 2, |lab| {
-            data_of_first_release(lab, Archive::Upgraded)
+            opens_whole(lab, "c01ca53", Archive::Upgraded)
         }),
         Scenario::new("migration::data_of_109a418_opens_whole_after_4d9c86c2", 2, |lab| {
-            data_of(lab, Release::Second, Archive::Upgraded).map(drop)
+            opens_whole(lab, "109a418", Archive::Upgraded)
         }),
         Scenario::new("migration::data_of_6f949a0a_opens_whole_after_4d9c86c2", 2, |lab| {
-            data_of(lab, Release::Third, Archive::Upgraded).map(drop)
+            opens_whole(lab, "6f949a0a", Archive::Upgraded)
         }),
         Scenario::new("migration::data_of_033f7ad9_opens_whole_after_4d9c86c2", 2, |lab| {
-            data_of_level_4(lab, Release::Fourth, Archive::Upgraded).map(drop)
+            opens_whole(lab, "033f7ad9", Archive::Upgraded)
         }),
         Scenario::new("migration::data_of_d38cd084_opens_whole_after_4d9c86c2", 2, |lab| {
-            data_of_level_5(lab, Release::Fifth, Archive::Upgraded)
+            opens_whole(lab, "d38cd084", Archive::Upgraded)
         }),
-        Scenario::new("migration::data_of_4d9c86c2_opens_whole", 2, data_of_level_6)
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
+        Scenario::new("migration::data_of_4d9c86c2_opens_whole", 2, |lab| {
+            opens_whole(lab, "4d9c86c2", Archive::Original)?;
+            has_shared_state(lab)
+        })
+        .needs(&with_docker),
         Scenario::new("migration::backup_of_4d9c86c2_is_restored_whole", 2, backup_with_releases)
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
+            .needs(&with_docker),
+        Scenario::new("migration::backup_of_format_1_is_restored_whole", 2, backup_of_a_worker),
         Scenario::new("migration::home_directory_of_d38cd084_keeps_its_release", 1, home_directory)
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
-        Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
+            .needs(&with_docker),
+        Scenario::new("migration::running_endpoints_are_adopted", 2, running_endpoints)
             .full_tier()
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
-            .needs_release(Release::First),
-        Scenario::new("migration::the_previous_release_reads_local_state", 1, |lab| {
-            rollback(lab, Release::Previous)
-        })
-        .needs_release(Release::Previous),
-        Scenario::new("migration::release_d38cd084_reads_local_state", 1, |lab| {
-            rollback(lab, Release::Fifth)
-        })
-        .full_tier()
-        .needs_release(Release::Fifth),
-        Scenario::new("migration::release_6f949a0a_reads_local_state", 1, |lab| {
-            rollback(lab, Release::Third)
-        })
-        .full_tier()
-        .needs_release(Release::Third),
-        Scenario::new("migration::release_109a418_reads_local_state", 1, |lab| {
-            rollback(lab, Release::Second)
-        })
-        .full_tier()
-        .needs_release(Release::Second),
+            .needs(&with_docker)
+            .needs_release(Release::Previous),
+        Scenario::new("migration::the_previous_release_reads_local_state", 1, rollback)
+            .needs_release(Release::Previous),
         Scenario::new("migration::damaged_local_state_is_never_silent", 1, damaged_local_state),
     ]
 }
 
-fn data_of_first_release(lab: &Lab, archive: Archive) -> Result<()> {
-    let cluster = ReleasedCluster::open(lab, Release::First, archive)?;
+/// Checks everything that `generate.sh` stores at the fixture's protocol level.
+fn opens_whole(lab: &Lab, commit: &str, archive: Archive) -> Result<()> {
+    let cluster = ReleasedCluster::open(lab, commit, archive)?;
+    if commit == "c01ca53" {
+        works_without_settings(lab, &cluster)?;
+    } else {
+        keeps_encryption(lab, &cluster)?;
+    }
+    if cluster.stored_level >= Some(4) {
+        keeps_lists(lab, &cluster)?;
+    }
+    applies_unchanged(lab.host(1))?;
+    keeps_creators(lab)?;
+    raises_the_level(lab, &cluster)
+}
+
+/// The stack that `generate.sh` applies.
+const SHOP: &str = "name: shop
+services:
+  web: {networks: [app], ports: ['8080:80']}
+  db:
+    networks: [back]
+    deploy: {replicas: 1, endpoint_mode: dnsrr}
+    x-overlayd: {healthcheck: {tcp: 5432}}
+networks: {app: {external: true}, back: {}}
+";
+
+/// The stack still owns its network. It also does if the stored name is the key in lower case.
+fn applies_unchanged(manager: &Host) -> Result<()> {
+    run_with_stack(manager, "diff", SHOP)?.prints(&["Nothing to change"])?;
+    run_with_stack(manager, "apply", SHOP)?.prints(&["Nothing to change"])?;
+
+    let with_capital = SHOP.replace("back", "Back");
+    run_with_stack(manager, "apply", &with_capital)?.prints(&["~ network shop_back"])?;
+    let diff = run_with_stack(manager, "diff", &with_capital)?;
+    ensure!(diff.stderr.contains("set `name: shop_back`"), "{diff}");
+    diff.prints(&["Nothing to change"])
+}
+
+fn run_with_stack(manager: &Host, command: &str, stack: &str) -> Result<Finished> {
+    fs::write(manager.home().join("shop.yaml"), stack)?;
+    manager.overlayd(&[command, "--prune", "-f", "shop.yaml"])
+}
+
+/// The worker may change the network that it has created, and no other.
+fn keeps_creators(lab: &Lab) -> Result<()> {
+    let worker = lab.host(2);
+    let update = |network| worker.overlayd(&["network", "update", network, "--ipv4-only-dns"]);
+    update("internal")?.ok()?;
+    ensure!(worker.json(&["network", "inspect", "internal"])?["ipv4_only_dns"] == true);
+    update("app")?.explains(1, &["only what it created"])
+}
+
+/// The data has `local.redb`, a reserved network name, and no cluster settings.
+fn works_without_settings(lab: &Lab, cluster: &ReleasedCluster) -> Result<()> {
     let (manager, worker) = (lab.host(1), lab.host(2));
     ensure!(manager.data_dir().join("local.redb.migrated").exists(), "no copy was kept");
+
+    // The stack's network has another project label, which the first `apply` replaces in place.
+    run_with_stack(manager, "apply", SHOP)?.prints(&["~ network shop_back", "overlayd.project"])?;
 
     // The network name `host` is ambiguous, and the error names the network's id.
     let id = cluster.id("network", "host")?;
@@ -120,8 +164,7 @@ fn data_of_first_release(lab: &Lab, archive: Archive) -> Result<()> {
 }
 
 /// The stored lists are enforced, and the discovery socket is served.
-fn data_of_level_4(lab: &Lab, release: Release, archive: Archive) -> Result<ReleasedCluster> {
-    let cluster = data_of(lab, release, archive)?;
+fn keeps_lists(lab: &Lab, cluster: &ReleasedCluster) -> Result<()> {
     let (h1, h2, web) = (lab.host(1), lab.host(2), cluster.namespace("web1")?);
     let serve = |mut command: Command| {
         command.args(&SERVER[1..]).current_dir(h1.home());
@@ -140,27 +183,24 @@ fn data_of_level_4(lab: &Lab, release: Release, archive: Archive) -> Result<Rele
         let shown = get(h1, &h1.discovery_socket("app"), "/containers/web1/json")?;
         ensure!(shown["Config"]["Labels"]["version"] == "1", "{shown}");
         Ok(())
-    })?;
-    Ok(cluster)
+    })
 }
 
-/// A deployed stack keeps its records at the current level.
-fn data_of_level_5(lab: &Lab, release: Release, archive: Archive) -> Result<()> {
-    let cluster = data_of_level_4(lab, release, archive)?;
+/// A stored level below 6 counts as 6. Raising it keeps a deployed stack's records.
+fn raises_the_level(lab: &Lab, cluster: &ReleasedCluster) -> Result<()> {
+    let manager = lab.host(1);
     lab.converged()?;
-    lab.host(1).overlayd(&["cluster", "raise-level"])?.ok()?;
-    ensure_contains(&deployed_project(lab.host(1))?, &cluster.listing["project"], "project")
-}
-
-fn data_of_level_6(lab: &Lab) -> Result<()> {
-    data_of_level_5(lab, Release::Previous, Archive::Original)?;
-    has_shared_state(lab)
+    let raised = manager.overlayd(&["cluster", "raise-level"])?;
+    if let Some(project) = cluster.listing.get("project") {
+        ensure_contains(&deployed_project(manager)?, project, "project")?;
+    }
+    raised.prints(&["from 6 to "])
 }
 
 /// Host 1 has lost its disk. The backup has format 2.
 fn backup_with_releases(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    let mut cluster = ReleasedCluster::unpack(lab, Release::Previous, Archive::Original)?;
+    let mut cluster = ReleasedCluster::unpack(lab, "4d9c86c2", Archive::Original)?;
     h1.exec(&["sh", "-c", "rm -r $OVERLAYD_DATA_DIR $OVERLAYD_DATA_DIR-shared"])?;
     // A backup omits the running sandboxes.
     remove_fields(&mut cluster.listing["endpoint"], &LOCAL_ENDPOINT_FIELDS);
@@ -173,6 +213,21 @@ fn backup_with_releases(lab: &Lab) -> Result<()> {
     lab.all_alive()?;
     h1.expect_problem("waiting_for_peer", false)?;
     has_shared_state(lab)
+}
+
+/// Host 2 has lost its disk. The backup has format 1.
+fn backup_of_a_worker(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let cluster = ReleasedCluster::unpack(lab, "4d9c86c2", Archive::Original)?;
+    fs::remove_dir_all(h2.data_dir())?;
+
+    let backup = fixture("4d9c86c2.worker.backup");
+    h2.overlayd(&["restore", &backup.to_string_lossy()])?.ok()?;
+    h2.start_agent(&[])?;
+    cluster.compare(h2)?;
+    h1.start_agent(&[])?;
+    lab.all_alive()?;
+    h2.expect_problem("waiting_for_peer", false)
 }
 
 /// Checks the secret, the config, the saved release and the job key that `generate.sh` stores.
@@ -193,7 +248,8 @@ fn has_shared_state(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The release moves to the shared directory, and the files that containers mount stay.
+/// The release moves to the shared directory at its owner's next command, and the files that
+/// containers mount stay until the stack is removed.
 fn home_directory(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     extract(lab, "d38cd084.home.tar.xz")?;
@@ -201,18 +257,40 @@ fn home_directory(lab: &Lab) -> Result<()> {
         host.exec(&["find", ".local", "-type", "f", "-path", &format!("*/shop/{part}/*")])
     };
     let mounted = files_at_home("files")?;
-    ensure!(!mounted.is_empty() && !files_at_home("releases")?.is_empty(), "nothing can move");
+    let release = files_at_home("releases")?;
+    ensure!(!mounted.is_empty() && !release.is_empty(), "nothing can move");
     let _engine = start_docker(lab)?;
     host.start_agent(&[])?;
-    let has_release = || {
-        let releases = host.json(&["stack", "history", "shop"])?;
-        ensure_contains(&releases, &json!([{"number": 1, "managers": ["h1"]}]), "releases")
+    let colleague = host.home().join("colleague");
+    fs::create_dir(&colleague)?;
+    let run_with_home = |home: &Path, line: &str| {
+        let mut command = host.command(integration::binary()?);
+        command.args(line.split(' ')).env("HOME", home);
+        host.spawn_command(command)?.wait(TIMEOUT)
     };
-    has_release()?;
-    host.overlayd(&["cluster", "raise-level"])?.ok()?;
-    has_release()?;
+    let has_release = |home: &Path| {
+        let releases = run_with_home(home, "stack history shop --json")?.ok()?;
+        let expected = json!([{"number": 1, "managers": ["h1"]}]);
+        ensure_contains(&serde_json::from_str(&releases)?, &expected, "releases")
+    };
+    run_with_home(&colleague, "stack rollback shop --to 1")?
+        .explains(1, &["the user who deployed it"])?;
+
+    // One of two different copies is damaged, so the original stays.
+    let digest = Path::new(release.trim()).file_name().context("a release has a name")?;
+    let releases = host.state_directory().join("shop/releases");
+    fs::create_dir_all(&releases)?;
+    fs::write(releases.join(digest), "damaged")?;
+    has_release(&host.home())?;
+    ensure!(files_at_home("releases")? == release, "the only intact copy is gone");
+    fs::remove_file(releases.join(digest))?;
+
+    has_release(&host.home())?;
     ensure!(files_at_home("releases")?.is_empty(), "the release has not moved");
     ensure!(files_at_home("files")? == mounted, "a mounted file has moved");
+    has_release(&colleague)?;
+    host.overlayd(&["stack", "rm", "shop"])?.ok()?;
+    ensure!(files_at_home("files")?.is_empty(), "the stack's files outlast it");
     Ok(())
 }
 
@@ -228,8 +306,8 @@ fn deployed_project(host: &Host) -> Result<Value> {
     get(host, &host.run_dir().join("api.sock"), "/v1/projects/deployed")
 }
 
-fn data_of(lab: &Lab, release: Release, archive: Archive) -> Result<ReleasedCluster> {
-    let cluster = ReleasedCluster::open(lab, release, archive)?;
+/// The encrypted network, its policy and the cluster's default still apply.
+fn keeps_encryption(lab: &Lab, cluster: &ReleasedCluster) -> Result<()> {
     let (h1, vault) = (lab.host(1), cluster.namespace("vault")?);
     let mut server = vault.command(SERVER[0]);
     server.args(&SERVER[1..]).current_dir(h1.home());
@@ -240,7 +318,7 @@ fn data_of(lab: &Lab, release: Release, archive: Archive) -> Result<ReleasedClus
     })?;
     h1.overlayd(&["policy", "test", "reader", "vault:81"])?.fails(1)?;
     ensure!(h1.json(&["network", "create", "new"])?["encrypted"] == true, "the setting is lost");
-    Ok(cluster)
+    Ok(())
 }
 
 /// A release's data directories in `tests/data`.
@@ -267,13 +345,14 @@ fn extract(lab: &Lab, archive: &str) -> Result<()> {
 struct ReleasedCluster {
     /// The release's output for each list command.
     listing: Value,
+    /// The protocol level, if the release listed one.
+    stored_level: Option<u64>,
     /// The namespaces of the endpoints that were attached by path.
     namespaces: Vec<(&'static str, Namespace)>,
 }
 
 impl ReleasedCluster {
-    fn unpack(lab: &Lab, release: Release, archive: Archive) -> Result<Self> {
-        let commit = release.commit();
+    fn unpack(lab: &Lab, commit: &str, archive: Archive) -> Result<Self> {
         let file = match archive {
             Archive::Original => format!("{commit}.tar.xz"),
             Archive::Upgraded => format!("{commit}-4d9c86c2.tar.xz"),
@@ -282,17 +361,19 @@ impl ReleasedCluster {
         // The listing has paths below the directory that generate.sh used.
         let listing = fs::read_to_string(fixture(&format!("{commit}.json")))?
             .replace("/run/ovt", &lab.directory().to_string_lossy());
-        let mut listing = serde_json::from_str(&listing)?;
+        let mut listing: Value = serde_json::from_str(&listing)?;
         if archive == Archive::Upgraded {
             remove_exited_endpoints(&mut listing)?;
         }
-        Ok(Self { listing, namespaces: Vec::new() })
+        let cluster = listing["status"]["cluster"].as_object_mut().context("no cluster")?;
+        let stored_level = cluster.remove("level").and_then(|level| level.as_u64());
+        Ok(Self { listing, stored_level, namespaces: Vec::new() })
     }
 
     /// Compares each host's data with the listing, then starts both hosts and checks the names and
     /// ports that all releases have.
-    fn open(lab: &Lab, release: Release, archive: Archive) -> Result<Self> {
-        let mut cluster = Self::unpack(lab, release, archive)?;
+    fn open(lab: &Lab, commit: &str, archive: Archive) -> Result<Self> {
+        let mut cluster = Self::unpack(lab, commit, archive)?;
         cluster.mount_sandboxes(lab)?;
 
         // Start the hosts one at a time, so that neither can get records from the other. A host
@@ -429,10 +510,11 @@ fn ensure_contains(found: &Value, expected: &Value, path: &str) -> Result<()> {
     Ok(())
 }
 
+/// The previous release attaches an endpoint of each kind, and its agents and keepers stop.
 fn running_endpoints(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let engine = Engine::start(h1)?;
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::First)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     lab.form_cluster()?;
     h1.overlayd(&["network", "create", "app"])?.ok()?;
     lab.converged()?;
@@ -443,7 +525,7 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     let client = h2.run("app", "client", &["sleep", "infinity"])?;
     let cni = lab.namespace("cni")?;
     let plugin = h2.home().join("overlayd-cni");
-    symlink(Release::First.binary()?, &plugin)?;
+    symlink(Release::Previous.binary()?, &plugin)?;
     let call_cni = |command: &str| {
         let config = r#"{"cniVersion":"1.1.0","name":"app","type":"overlayd-cni","network":"app"}"#;
         let script = format!(
@@ -497,16 +579,16 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     eventually_empty("no endpoint is left", TIMEOUT, || h1.list(&["endpoint", "ls"]))
 }
 
-fn rollback(lab: &Lab, release: Release) -> Result<()> {
+fn rollback(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     // Create the cluster with the released build, so that it can read the records after the
     // rollback.
-    host.install(Some(release));
+    host.install(Some(Release::Previous));
     lab.form_cluster()?;
     host.overlayd(&["network", "create", "app"])?.ok()?;
     host.switch_to(None)?;
     let web = host.run_with("app", "web", &["--dns", "192.0.2.53"], &["sleep", "infinity"])?;
-    host.switch_to(Some(release))?;
+    host.switch_to(Some(Release::Previous))?;
     let endpoints = host.list(&["endpoint", "ls"])?;
     ensure!(endpoints.len() == 1 && endpoints[0]["pid"] == web.pid(), "{endpoints:?}");
     Ok(())

@@ -81,6 +81,9 @@ services:
   worker:
     <<: *idle
     env_file: web.env
+    environment: [UNSET]
+    devices: [/dev/zero]
+    mem_limit: 64m
     extra_hosts: {legacy: 192.0.2.77}
     deploy: {restart_policy: {condition: on-failure, max_attempts: 3}, update_config: {monitor: 1s}}
 volumes:
@@ -92,9 +95,9 @@ secrets:
   password: {file: ./password}
 "#;
 
-pub(super) fn older_release(lab: &Lab, release: Release) -> Result<()> {
+pub(super) fn previous_release(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(release));
+    h1.install(Some(Release::Previous));
     let fleet = Fleet::start(lab)?;
     std::fs::create_dir(h1.home().join("static"))?;
     write(h1, "static/page", "page")?;

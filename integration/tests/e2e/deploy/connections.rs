@@ -25,7 +25,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("an_update_through_a_jump_host_survives_a_cut_link", 2, cut_link).full_tier(),
         scenario("a_previous_agent_and_deployer_work_with_this_one", 2, previous_release)
             .full_tier()
-            .needs_release(Release::Fourth),
+            .needs_release(Release::Previous),
     ]
 }
 
@@ -86,27 +86,28 @@ fn refuses_wrong_daemons(fleet: &Fleet<'_>) -> Result<()> {
     fleet.has("web", &[0, 0])
 }
 
+/// Host 2 runs the previous release. Each deployer respects the other's lock.
 fn previous_release(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let fleet = Fleet::start(lab)?;
     lab.host(1).switch_to(None)?;
     lab.all_alive()?;
     refuses_wrong_daemons(&fleet)?;
-    fleet.up(&web(2, "exit 0"))?.explains(0, &["cannot confirm", "h2 is too old"])?;
+    fleet.up(&web(2, "exit 0"))?.ok()?;
 
     let gated = web(3, "test -e /tmp/ready");
     fleet.write(1, &gated)?;
     fleet.write(2, &gated)?;
     let mut current = lab.host(1).spawn(&["up"])?;
     current.until("a started container", RUN, |output| output.find("web on h2: started"))?;
-    fleet.overlayd(2, &["rollout"])?.explains(1, &["is running"])?;
+    fleet.overlayd(2, &["rollout"])?.explains(1, &["is running", "root on h1"])?;
     fleet.exec(2, "web", ": >/tmp/ready")?;
     current.wait(RUN)?.ok()?;
 
     fleet.write(2, &web(4, "exit 1"))?;
     let mut previous = lab.host(2).spawn(&["rollout"])?;
     previous.until("a started container", RUN, |output| output.find("web on h2: started"))?;
-    fleet.overlayd(1, &["up"])?.explains(1, &["is running", "an older release"])
+    fleet.overlayd(1, &["up"])?.explains(1, &["is running", "root on h2"])
 }
 
 fn dropped_connection(lab: &Lab) -> Result<()> {

@@ -106,7 +106,7 @@ fn missing_secret(lab: &Lab) -> Result<()> {
     ensure!(restarted.is_err(), "the container started without its secret");
     repair()?;
 
-    // Docker does this for a container that 0.4.0 has created.
+    // Docker does this for a container whose bind mount may create its source.
     let copy = copy_of(&fleet, 1, "/run/secrets/key")?;
     shell(&fleet, 1, &format!("rm '{copy}'; mkdir '{copy}'"))?;
     repair()?;

@@ -67,8 +67,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_partition_starts_a_standby_but_lesser_faults_do_not", 3, false_starts::faults),
         full("a_scheduler_does_not_run_twice", 3, false_starts::scheduler),
         full("standbys_have_the_version_that_serves", 3, versions::from_up_to_down),
-        full("the_keys_need_upgraded_hosts", 2, versions::older_host)
-            .needs_release(Release::Fourth),
+        full("a_host_of_the_previous_release_gets_standbys", 2, versions::older_host)
+            .needs_release(Release::Previous),
         full("a_replaced_worker_stops_when_its_host_returns", 2, moves::replaced_worker),
         full("a_drain_starts_only_the_standbys_of_servers", 3, moves::drain),
     ]

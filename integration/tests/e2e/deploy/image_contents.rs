@@ -1,7 +1,7 @@
 //! What reaches a host and its containers from an image: labels, tags, layers, platforms, volumes.
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Lab, Registry, Release, Scenario, eventually};
+use integration::{Engine, Feature, Lab, Registry, Scenario, eventually};
 
 use super::fleet::{Fleet, RUN};
 use super::images::{FOREIGN, NATIVE, containerd};
@@ -21,8 +21,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("an_update_serves_the_new_files_of_a_volume", 2, code_in_volume).full_tier(),
         new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
         full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
-        full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers)
-            .needs_release(Release::Fifth),
+        full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers),
         full("a_volume_that_docker_does_not_describe_keeps_its_data", 1, undescribed_volume),
         full("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
         full("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
@@ -271,7 +270,7 @@ fn incomplete_copy(lab: &Lab) -> Result<()> {
     fleet.up(&app(IMAGE, 2, ""))?.explains(1, &words)?;
     ensure!(images()? == before, "h2 has {} instead of {before}", images()?);
 
-    // This is what a transfer of release 0.4.0 leaves.
+    // A host may have such a copy from an earlier transfer.
     let archive = lab.directory().join("image.tar").display().to_string();
     fleet.engines[0].docker(&["save", "--output", &archive, IMAGE])?;
     receiver.docker(&["load", "--input", &archive])?;
@@ -288,9 +287,7 @@ fn skipped_layers(lab: &Lab) -> Result<()> {
     registry.publish("v1", &[NATIVE])?;
     unpack_layer(&fleet)?;
     let stack = app(IMAGE, 1, "");
-    lab.host(1).install(Some(Release::Fifth));
     fleet.up(&stack)?.ok()?;
-    lab.host(1).install(None);
     fleet.is_up_to_date(1, &stack)?;
     registry.publish("v2", &[NATIVE])?;
     fleet.up(&stack)?.ok()?;

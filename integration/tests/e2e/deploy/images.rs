@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Finished, Host, Lab, Registry, Release, Scenario, eventually};
+use integration::{Engine, Feature, Finished, Host, Lab, Registry, Scenario, eventually};
 use rustix::process::Signal;
 
 use super::fleet::{Fleet, RUN};
@@ -34,10 +34,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
         new("placement_follows_the_platforms", 2, placement).full_tier(),
         full("a_host_with_its_own_variant_needs_no_registry", 2, own_variant),
-        full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
-            .needs_release(Release::Fourth),
-        full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
-            .needs_release(Release::Fourth),
+        full("an_unrecorded_image_follows_its_tag", 2, |lab| unrecorded(lab, classic)),
+        full("an_unrecorded_image_with_containerd", 2, |lab| unrecorded(lab, containerd)),
         full("superseded_images_can_be_pruned", 2, pruning),
         full("a_stalled_pull_or_transfer_ends", 2, stalls),
         full("a_transfer_survives_a_dropped_connection", 2, dropped_connection),
@@ -188,14 +186,23 @@ fn loaded(lab: &Lab) -> Result<()> {
     app.deploys(1, 1, "v1")?.explains(0, &["warning", "may be older"])
 }
 
-/// 033f7ad9 leaves no record of the images that it pulls and sends.
-fn upgrade(lab: &Lab, store: Store) -> Result<()> {
+/// The hosts have no record of the images that were pulled and sent.
+fn unrecorded(lab: &Lab, store: Store) -> Result<()> {
     let app = App::start(lab, store)?;
     let (_first, old) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
     app.place(2, "")?;
-    lab.host(1).install(Some(Release::Fourth));
     app.deploys(1, 2, "v1")?;
-    lab.host(1).install(None);
+    let mut records = String::new();
+    for host in lab.hosts() {
+        let state = host.state_directory().display().to_string();
+        records += &host.exec(&[
+            "rm",
+            "-rfv",
+            &format!("{state}/.images"),
+            &format!("{state}/.delivered"),
+        ])?;
+    }
+    ensure!(records.contains(".images/") && records.contains(".delivered/"), "{records}");
     let run = app.deploys(1, 2, "v1")?;
     ensure!(is_up_to_date(&run), "{run}");
 

@@ -20,18 +20,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("a_fix_replaces_broken_containers", 1, fix_deploys).full_tier(),
         scenario("a_rollback_survives_a_prune", 1, |lab| pruned(&start_with_store(lab)?))
             .full_tier(),
-        scenario("a_stack_of_the_previous_release_is_up_to_date", 1, |lab| {
-            adoption::older_release(lab, Release::Previous)
-        })
-        .needs_release(Release::Previous),
-        full("a_stack_of_d38cd084_is_up_to_date", |lab| {
-            adoption::older_release(lab, Release::Fifth)
-        })
-        .needs_release(Release::Fifth),
-        full("a_stack_of_033f7ad9_is_up_to_date", |lab| {
-            adoption::older_release(lab, Release::Fourth)
-        })
-        .needs_release(Release::Fourth),
+        scenario("a_stack_of_the_previous_release_is_up_to_date", 1, adoption::previous_release)
+            .needs_release(Release::Previous),
         full("a_rollback_survives_a_killed_run_and_a_prune", killed_and_pruned),
         full("a_rollback_restores_removed_containers_and_orphans", removed_and_orphaned),
         full("a_prune_before_the_start_does_not_stop_the_update", pruned_before_start),

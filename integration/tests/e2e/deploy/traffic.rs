@@ -1,7 +1,7 @@
 //! Updates that could lose requests: without a health check, and to another network.
 
 use anyhow::{Result, ensure};
-use integration::{HttpLoad, Lab, Release, Scenario, eventually};
+use integration::{HttpLoad, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use super::fleet::{Fleet, RUN, SITE};
@@ -21,8 +21,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             moves(lab, "allow_to: [], allow_from: [client]")
         }),
         full("a_proxy_and_its_backend_move_together", 1, joint_move),
-        full("a_move_with_an_older_agent_gets_a_notice", 2, move_with_older_agent)
-            .needs_release(Release::Fourth),
     ]
 }
 
@@ -191,28 +189,6 @@ fn joint_move(lab: &Lab) -> Result<()> {
     gets_only(&load, "v2")?;
     fleet.has("web", &[1])?;
     fleet.is_up_to_date(1, &stack("second", "v2"))
-}
-
-/// Host 2 would publish the port through the oldest network if the service were on both.
-fn move_with_older_agent(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
-    let fleet = Fleet::start(lab)?;
-    lab.host(1).switch_to(None)?;
-    lab.all_alive()?;
-    for network in ["older", "newer"] {
-        fleet.overlayd(1, &["network", "create", network])?.ok()?;
-    }
-    fleet.up(&moving("newer", "v1", ""))?.ok()?;
-    let load = load_once_served(lab)?;
-    let gate =
-        "{PAGE: v2}\n    healthcheck: {test: 'test -e /tmp/go', interval: 500ms, retries: 600}";
-    let stack = moving("older", "v2", "").replace("{PAGE: v2}", gate);
-    let mut update = fleet.spawn_up(&stack.replace("replicas: 2", "replicas: 1"))?;
-    update.until("a new container", RUN, |output| output.find(": started"))?;
-    gets_only(&load, "v1")?;
-    fleet.exec(1, "web", ": >/tmp/go")?;
-    update.wait(RUN)?.explains(0, &["upgrade overlayd on h2"])?;
-    gets_only(&load_once_served(lab)?, "v2")
 }
 
 /// Starts several clients for each host, because a gap may last only milliseconds.

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Release, Scenario, eventually};
+use integration::{Lab, Scenario, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -21,9 +21,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("blocking_input_is_refused_and_no_child_remains", 1, leftovers),
         scenario("an_unset_variable_gets_no_value_from_its_host", 2, unset_variable).full_tier(),
         scenario("a_shared_config_is_held_once", 2, shared_config).full_tier(),
-        scenario("files_of_033f7ad9_stay_current", 1, previous_release)
-            .needs_release(Release::Fourth)
-            .full_tier(),
     ]
 }
 
@@ -163,24 +160,6 @@ fn changes_to_data(lab: &Lab) -> Result<()> {
     fleet.overlayd(1, &["down"])?.ok()?;
     fleet.engines[0].docker(&["volume", "rm", "shop_second"])?;
     fleet.overlayd(1, &["up", "--dry-run"])?.explains(1, &["/data starts empty on h1", "backup"])
-}
-
-fn previous_release(lab: &Lab) -> Result<()> {
-    let (fleet, host) = (Fleet::start(lab)?, lab.host(1));
-    let values =
-        "devices: [/dev/zero]\n    mem_limit: 64m\n    environment: [UNSET]\n    configs: [";
-    let stack = store(lab)?.replace("configs: [", values);
-    fleet.write(1, &stack)?;
-    let mut previous = host.command(Release::Fourth.binary()?);
-    previous.arg("up");
-    host.spawn_command(previous)?.wait(RUN)?.ok()?;
-    fleet.is_up_to_date(1, &stack)?;
-    let update = fleet.up(&stack.replace("content: one", "content: two"))?;
-    ensure!(
-        update.stdout.contains("copy /page again") && !update.stderr.contains("warning"),
-        "{update}"
-    );
-    Ok(())
 }
 
 fn leftovers(lab: &Lab) -> Result<()> {

@@ -40,7 +40,12 @@ fn direction(lab: &Lab) -> Result<()> {
 }
 
 fn survival(lab: &Lab) -> Result<()> {
+    // The previous release creates the cluster, so that its protocol level allows a rollback.
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let site = Site::start(lab)?;
+    lab.hosts().iter().try_for_each(|host| host.switch_to(None))?;
+    lab.all_alive()?;
+    lab.converged()?;
     site.open_fast(ROUTES)?;
     survives(&site, || {
         lab.hosts().iter().try_for_each(Host::kill_agent)?;

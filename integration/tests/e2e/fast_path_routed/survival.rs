@@ -8,7 +8,7 @@ use super::sockets::{Connection, End, TCP};
 use super::{SOON, use_older_servers};
 use crate::fast_path_policies::raw::{Packet, RawSocket, SYN};
 
-pub(super) fn scenarios() -> [Scenario; 12] {
+pub(super) fn scenarios() -> [Scenario; 9] {
     let scenario =
         |name: &str, hosts, test| Scenario::new(&format!("fast_path_routed::{name}"), hosts, test);
     [
@@ -20,18 +20,7 @@ pub(super) fn scenarios() -> [Scenario; 12] {
         scenario("survives_the_end_of_isolation", 2, servers_are_opened),
         scenario("survives_a_partition", 2, partition),
         scenario("survives_a_full_flow_map", 2, full_map),
-        scenario("survives_upgrade_and_rollback", 2, |lab| upgrade(lab, Release::Previous, "auto"))
-            .needs_release(Release::Previous),
-        scenario("survives_upgrade_from_d38cd084", 2, |lab| upgrade(lab, Release::Fifth, "auto"))
-            .needs_release(Release::Fifth),
-        scenario("survives_upgrade_from_6f949a0a_with_auto", 2, |lab| {
-            upgrade(lab, Release::Third, "auto")
-        })
-        .needs_release(Release::Third),
-        scenario("survives_upgrade_from_6f949a0a_with_on", 2, |lab| {
-            upgrade(lab, Release::Third, "on")
-        })
-        .needs_release(Release::Third),
+        scenario("survives_upgrade_and_rollback", 2, upgrade).needs_release(Release::Previous),
         scenario("one_client_port_uses_several_ingress_hosts", 3, shared_port),
         scenario("only_dead_connections_leave_conntrack", 2, dead_connections),
     ]
@@ -85,13 +74,11 @@ struct Traffic<'a> {
     site: &'a Site<'a>,
     /// These transfer data after every disruption.
     long_lived: Vec<Connection<'a>>,
-    /// 0.2.0 drops a FIN that is the first packet it sees of an isolated connection.
-    tests_isolated_fins: bool,
 }
 
 impl<'a> Traffic<'a> {
     fn new(site: &'a Site<'a>, long_lived: Vec<Connection<'a>>) -> Self {
-        Self { site, long_lived, tests_isolated_fins: true }
+        Self { site, long_lived }
     }
 
     /// Opens connections that are idle during `disrupt`, and then continue with data or a FIN from
@@ -102,10 +89,11 @@ impl<'a> Traffic<'a> {
             idle.extend(
                 self.site.open("")?.into_iter().map(|connection| (connection, first, true)),
             );
-            let closing = self.site.open("")?.into_iter().filter(|connection| {
-                connection.route.protocol == TCP
-                    && (self.tests_isolated_fins || !connection.route.name.starts_with("allowed"))
-            });
+            let closing = self
+                .site
+                .open("")?
+                .into_iter()
+                .filter(|connection| connection.route.protocol == TCP);
             idle.extend(closing.map(|connection| (connection, first, false)));
         }
         let check = || {
@@ -250,23 +238,20 @@ fn full_map(lab: &Lab) -> Result<()> {
     site.revocation_cuts([site.open_fast("allowed")?, site.open("allowed")?])
 }
 
-/// 6f949a0a has no fast path for routed traffic, and `auto` adds none to its running networks.
-fn upgrade(lab: &Lab, release: Release, mode: &str) -> Result<()> {
-    let has_routed_path = release > Release::Third;
-    lab.hosts().iter().for_each(|host| host.install(Some(release)));
+fn upgrade(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let site = Site::start(lab)?;
     let mut traffic = Traffic::new(&site, site.open("")?);
     for host in lab.hosts() {
-        traffic
-            .survives(&format!("{} is upgraded", host.name()), || switch(lab, host, None, mode))?;
+        traffic.survives(&format!("{} is upgraded", host.name()), || {
+            switch(lab, host, None, "auto")
+        })?;
     }
-    let is_fast = has_routed_path || mode == "on";
-    traffic.long_lived.extend(if is_fast { site.open_fast("")? } else { site.open("")? });
+    traffic.long_lived.extend(site.open_fast("")?);
     let revoked = [site.open("allowed")?, site.open("allowed")?];
-    traffic.tests_isolated_fins &= has_routed_path;
     for host in lab.hosts() {
         let what = format!("{} is rolled back", host.name());
-        traffic.survives(&what, || switch(lab, host, Some(release), mode))?;
+        traffic.survives(&what, || switch(lab, host, Some(Release::Previous), "auto"))?;
     }
     site.revocation_cuts(revoked)
 }

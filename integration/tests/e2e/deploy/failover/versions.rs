@@ -1,11 +1,10 @@
 //! Standbys across the versions of a service, and of overlayd.
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Release};
+use integration::{Lab, Release, eventually};
 
-use super::authority::write_record;
 use super::service::{Container, Service, load_on, sees_node, with_anchors};
-use crate::deploy::fleet::Fleet;
+use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::traffic::FAILING_JOB;
 
 const STACK: &str = r#"
@@ -79,34 +78,28 @@ fn have_version(containers: &[Container], version: &str) -> Result<()> {
     Ok(())
 }
 
+/// Host 2 runs the previous release, and starts its standbys from the new deployer's record.
 pub(super) fn older_host(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let fleet = Fleet::start(lab)?;
     lab.host(1).switch_to(None)?;
     lab.all_alive()?;
     let web = Service::new(&fleet, "web");
-    fleet.up(&stack("v1", ""))?.ok()?;
+    let stack = |version| stack(version, "failover: {delay: 5s}");
+    fleet.up(&stack("v1"))?.ok()?;
     let load = load_on(lab, &[1, 2], &web.runs(3, 0)?)?;
-    fleet.up(&stack("v2", ""))?.ok()?;
-    let before = fleet.containers("web")?;
-    for key in ["failover", "restart_unhealthy"] {
-        let refused = fleet.up(&stack("v3", &format!("{key}: true")))?;
-        refused.explains(1, &[key, "needs protocol level 5", "upgrade all hosts"])?;
-    }
-    let refusal =
-        write_record(lab.host(1), 1, &[], &[]).err().context("the agent took the record")?;
-    ensure!(refusal.to_string().contains("upgrade_required"), "{refusal}");
-    ensure!(fleet.containers("web")? == before, "a refused run changed the containers");
-    fleet.is_up_to_date(1, &stack("v2", ""))?;
+    fleet.up(&stack("v2"))?.ok()?;
     load.has_lost_nothing()?;
+    drop(load);
+    web.idle_standbys()?;
+    fleet.is_up_to_date(1, &stack("v2"))?;
 
-    lab.host(2).switch_to(None)?;
-    fleet.write(1, &stack("v2", "failover: true"))?;
-    lab.all_alive()?;
-    lab.converged()?;
-    fleet.overlayd(1, &["cluster", "raise-level"])?.ok()?;
-    fleet.overlayd(1, &["up"])?.ok()?;
-    web.idle_standbys().map(drop)
+    lab.power_off(&fleet.engines[0])?;
+    eventually("a standby runs on h2", RUN, || {
+        let filter = ["ps", "-q", "--filter", "label=overlayd.standby"];
+        ensure!(!fleet.engines[1].docker(&filter)?.is_empty(), "none runs");
+        Ok(())
+    })
 }
 
 const STOP_FIRST: &str = r#"

@@ -18,8 +18,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("connection::only_helpers_ignore_the_variable", 1, local_commands),
         full("connection::hosts_are_reached_on_any_route", 3, routes),
         full("connection::a_rerun_waits_for_the_lock_of_a_cut_connection", 1, stale_lock),
-        full("connection::an_older_manager_works_or_asks_for_an_upgrade", 2, older_manager)
-            .needs_release(Release::Fourth),
+        full("connection::a_manager_of_the_previous_release_works", 2, older_manager)
+            .needs_release(Release::Previous),
     ]
 }
 
@@ -236,22 +236,20 @@ fn stale_lock(lab: &Lab) -> Result<()> {
 }
 
 fn older_manager(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
     up(&laptop, STACK)?.ok()?;
     fleet.has("web", &[1, 1])?;
     for line in ["status", "service ls", "stack ps shop", "logs web", "events --since 1h"] {
         laptop.sh(&format!("overlayd {line}"))?.ok()?;
     }
-    laptop.overlayd(&["up", "--save"])?.explains(1, &["upgrade"])?;
-    let version = format!("the manager has version {}", Release::Fourth.version());
-    laptop.overlayd(&["stack", "ls"])?.explains(1, &["overlayd node upgrade", &version])?;
+    laptop.overlayd(&["up", "--save"])?.ok()?;
+    laptop.overlayd(&["stack", "ls"])?.prints(&["shop"])?;
 
-    // This agent cannot confirm that the laptop has reached the right machine.
+    // The worker's agent confirms that a direct login has reached the right machine.
     laptop.allow(lab.host(2))?;
     block_ssh_from_h1(lab, 2)?;
-    laptop.overlayd(&["up"])?.explains(1, &["cannot confirm", "--ssh-host h2="])?;
-    laptop.overlayd(&["up", "--ssh-host", "h2=192.0.2.2"])?.ok()?;
+    laptop.overlayd(&["up"])?.prints(&["up to date"])?;
     leaves_nothing(lab, &laptop)
 }
 

@@ -11,14 +11,8 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        full("projects::a_checkout_takes_over_from_the_previous_release", 1, |lab| {
-            takeover(lab, Release::Previous)
-        })
-        .needs_release(Release::Previous),
-        full("projects::a_checkout_takes_over_from_d38cd084", 1, |lab| {
-            takeover(lab, Release::Fifth)
-        })
-        .needs_release(Release::Fifth),
+        full("projects::a_checkout_takes_over_from_the_previous_release", 1, takeover)
+            .needs_release(Release::Previous),
         full("projects::swarm_binds_keep_the_directory_of_the_manager", 1, swarm_binds),
         full("projects::edits_of_writable_mounts_arrive_or_are_refused", 1, writable_mounts),
         full("projects::local_images_are_sent_once", 2, local_images),
@@ -38,7 +32,7 @@ services:
     volumes: [./data:/relative, "$PWD/pwd:/pwd", "~/tilde:/tilde", "./conf:/conf:ro"]
 "#;
 
-fn takeover(lab: &Lab, release: Release) -> Result<()> {
+fn takeover(lab: &Lab) -> Result<()> {
     let (fleet, laptop, host) = (Fleet::start(lab)?, Laptop::new(lab)?, lab.host(1));
     let deploy = |stack: &str| {
         laptop.write("shop/compose.yaml", &format!("{HEADER}{stack}"))?;
@@ -49,7 +43,7 @@ fn takeover(lab: &Lab, release: Release) -> Result<()> {
 
     fleet.write(1, STORE)?;
     write(host, "conf", "one")?;
-    let mut released = host.command(release.binary()?);
+    let mut released = host.command(Release::Previous.binary()?);
     released.arg("up").env("PWD", host.home());
     host.spawn_command(released)?.wait(RUN)?.ok()?;
     fleet.exec(1, "store", "for d in pwd relative tilde; do echo $d >/$d/file; done")?;

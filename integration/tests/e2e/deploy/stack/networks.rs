@@ -12,8 +12,8 @@ use crate::paths::wire::expect_wire;
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::networks_are_restored_by_both_rollbacks", 1, current_agent).full_tier(),
-        scenario("stack::networks_are_restored_through_an_agent_of_d38cd084", 1, older_agent)
-            .needs_release(Release::Fifth)
+        scenario("stack::networks_are_restored_through_the_previous_agent", 1, older_agent)
+            .needs_release(Release::Previous)
             .full_tier(),
         scenario("stack::a_deployment_encrypts_a_network_in_use", 2, encryption),
         scenario("stack::networks_get_swarms_mtu_without_a_restart", 1, swarms_mtu)
@@ -133,7 +133,7 @@ fn current_agent(lab: &Lab) -> Result<()> {
 
 fn older_agent(lab: &Lab) -> Result<()> {
     let internet = Internet::start(lab, "")?;
-    lab.host(1).install(Some(Release::Fifth));
+    lab.host(1).install(Some(Release::Previous));
     let fleet = Fleet::start(lab)?;
     lab.host(1).install(None);
     rollbacks(&fleet, &internet)

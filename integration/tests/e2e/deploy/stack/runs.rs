@@ -13,25 +13,18 @@ use crate::services::write;
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs),
-        scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, |lab| {
-            older_stack(lab, Release::Previous)
-        })
-        .full_tier()
-        .needs_release(Release::Previous),
-        scenario("stack::runs_continue_a_stack_of_d38cd084", 2, |lab| {
-            older_stack(lab, Release::Fifth)
-        })
-        .full_tier()
-        .needs_release(Release::Fifth),
+        scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, older_stack)
+            .full_tier()
+            .needs_release(Release::Previous),
         scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, |lab| {
             killed_run(lab, None)
         })
         .full_tier(),
-        scenario("stack::runs_of_a_client_of_d38cd084_are_undone_too", 2, |lab| {
-            killed_run(lab, Some(Release::Fifth))
+        scenario("stack::runs_of_the_previous_client_are_undone_too", 2, |lab| {
+            killed_run(lab, Some(Release::Previous))
         })
         .full_tier()
-        .needs_release(Release::Fifth),
+        .needs_release(Release::Previous),
     ]
 }
 
@@ -89,8 +82,8 @@ fn failed_runs(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn older_stack(lab: &Lab, release: Release) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(release)));
+fn older_stack(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
     let fleet = Fleet::start(lab)?;
     let stack = |page| {
         let job = "command: [sleep, '0'], deploy: {mode: replicated-job}";
@@ -111,13 +104,7 @@ fn older_stack(lab: &Lab, release: Release) -> Result<()> {
         lab.all_alive()?;
         restarts_nothing()?;
     }
-    if release.level() < 6 {
-        fleet
-            .overlayd(1, &["stack", "history", "shop", "--runs"])?
-            .explains(1, &["raise-level"])?;
-    } else {
-        ensure!(last_run(&fleet)?["outcome"] == "succeeded");
-    }
+    ensure!(last_run(&fleet)?["outcome"] == "succeeded");
     run(&fleet, 1, "cluster raise-level")?;
     restarts_nothing()?;
     ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 1"));
@@ -142,8 +129,7 @@ fn killed_run(lab: &Lab, client: Option<Release>) -> Result<()> {
         host.start_agent(&[])?;
     }
     lab.all_alive()?;
-    let outcome = if client.is_some() { "succeeded" } else { "running" };
-    ensure!(last_run(&fleet)?["outcome"] == outcome);
+    ensure!(last_run(&fleet)?["outcome"] == "running");
     run(&fleet, 2, "stack rollback shop")?;
     has_only(&fleet, "good")
 }

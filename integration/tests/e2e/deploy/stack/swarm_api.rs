@@ -103,9 +103,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&[&needs[..], &[Feature::Recipes]].concat())
             .full_tier(),
         named("the_key_chooses_the_socket", 1, stated_sockets).full_tier(),
-        named("an_older_container_keeps_its_mount", 1, upgrade)
+        named("a_traefik_of_the_previous_release_keeps_its_socket", 1, upgrade)
             .needs(&needs)
-            .needs_release(Release::Fifth)
+            .needs_release(Release::Previous)
             .full_tier(),
         named("readers_find_the_same_as_in_swarm", 2, comparison::readers_agree)
             .needs(&with_swarm)
@@ -236,25 +236,19 @@ networks: {proxy: {external: true}}
 
 fn upgrade(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    host.install(Some(Release::Fifth));
-    let fleet = start(lab, &["--discovery"])?;
+    host.install(Some(Release::Previous));
+    let fleet = start(lab, &[])?;
     deploy(&fleet, "shop", SHOP)?.ok()?;
     deploy(&fleet, "edge", EDGE)?.ok()?;
     let before = fleet.containers("web")?;
     host.switch_to(None)?;
-    deploy(&fleet, "edge", EDGE)?.explains(0, &["keeps Docker's socket", "raise-level"])?;
-    fleet.overlayd(1, &["cluster", "raise-level"])?.ok()?;
-    deploy(&fleet, "edge", EDGE)?.explains(0, &["until the service changes"])?;
+    deploy(&fleet, "edge", EDGE)?.prints(&["up to date"])?;
+    deploy(&fleet, "shop", SHOP)?.prints(&["up to date"])?;
     ensure!(fleet.containers("web")? == before, "the upgrade has replaced a container");
 
-    let plan = deploy(&fleet, "edge", &EDGE.replace("--api.insecure", "--ping"))?.ok()?;
-    ensure!(plan.contains(REPLACED), "{plan}");
-    host.expect_problem("discovery_labels_ignored", true)?;
-    let before = fleet.containers("web")?;
-    deploy(&fleet, "shop", SHOP)?.ok()?;
-    ensure!(fleet.containers("web")? == before, "the application was restarted");
-    host.expect_problem("discovery_labels_ignored", false)?;
-    serves(lab, addresses(lab)?[0], "v1")
+    // Traefik finds the new replicas only if the socket in its container still responds.
+    deploy(&fleet, "shop", &SHOP.replace("PAGE=v1", "PAGE=v2"))?.ok()?;
+    serves(lab, addresses(lab)?[0], "v2")
 }
 
 /// Starts a cluster with the network `proxy`.

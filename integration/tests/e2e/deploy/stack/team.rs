@@ -1,9 +1,7 @@
 //! State that belongs to the cluster: releases, secrets and configs.
 
 use anyhow::{Result, ensure};
-use integration::{
-    Engine, Finished, Host, Lab, Laptop, Release, Scenario, eventually, eventually_empty,
-};
+use integration::{Finished, Host, Lab, Laptop, Scenario, eventually, eventually_empty};
 
 use super::releases::run;
 use super::{DEPLOY, HEADER};
@@ -17,8 +15,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     };
     vec![
         full("a_colleague_rolls_back_what_a_deleted_user_deployed", 1, two_users),
-        full("releases_leave_the_home_directory_at_level_6", 1, older_releases)
-            .needs_release(Release::Fifth),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
         full("a_secret_of_an_unsaved_project_is_in_use", 1, unsaved_project),
         full("a_former_manager_keeps_no_secrets", 4, former_managers),
@@ -108,51 +104,6 @@ fn two_users(lab: &Lab) -> Result<()> {
         let seen = fleet.exec(1, "web", "busybox chmod 600 /private; busybox cat /private")?;
         ensure!(seen == version, "{seen}");
     }
-    Ok(())
-}
-
-fn older_releases(lab: &Lab) -> Result<()> {
-    let host = lab.host(1);
-    host.install(Some(Release::Fifth));
-    let fleet = Fleet::start_with(lab, |host| Engine::start(host))?;
-    let stack = "services: {web: {<<: *idle, secrets: [key]}}\nsecrets: {key: {file: key.txt}}";
-    for key in ["first", "second"] {
-        write(host, "key.txt", key)?;
-        fleet.stack_deploy(stack, &[])?.ok()?;
-    }
-    let at_home = |part: &str| {
-        anyhow::Ok(
-            shell(host, &format!("find .local -type f -path '*/{part}/*'"))?.ok()?.lines().count(),
-        )
-    };
-    let as_colleague =
-        |line: &str| shell(host, &format!("mkdir -p other; HOME=$PWD/other overlayd {line}"));
-
-    host.switch_to(None)?;
-    as_colleague("stack rollback shop")?.explains(1, &["have the user who deployed it run"])?;
-    ensure!(fleet.stack_deploy(stack, &[])?.ok()?.contains("shop is up to date"));
-    as_colleague("stack rollback shop --dry-run")?.ok()?;
-    shell(host, "echo value | overlayd secret create key -")?.explains(1, &["raise-level"])?;
-    run(&fleet, 1, "service scale shop_web=2")?;
-    host.install(Some(Release::Fifth));
-    run(&fleet, 1, "service scale shop_web=1")?;
-    host.install(None);
-    ensure!(at_home("releases")? == 3);
-    let shared = "$OVERLAYD_DATA_DIR-shared/state/overlayd/h1/shop/releases/*";
-    run(&fleet, 1, "stack history shop")?;
-    shell(
-        host,
-        &format!("truncate -s 9 {shared}; overlayd stack rollback shop --dry-run; rm {shared}"),
-    )?
-    .ok()?;
-
-    run(&fleet, 1, "cluster raise-level")?;
-    run(&fleet, 1, "stack ps shop")?;
-    ensure!([at_home("releases")?, at_home("files")?] == [0, 1]);
-    as_colleague("stack rollback shop")?.ok()?;
-    fleet.has("web", &[2])?;
-    run(&fleet, 1, "stack rm shop")?;
-    ensure!(at_home("files")? == 0);
     Ok(())
 }
 
