@@ -1,22 +1,42 @@
 #!/bin/bash
 # Installs missing packages, builds overlayd and runs its tests. Without root, the tests that need it are listed as ignored.
-# Usage: integration/test.sh [--full [--left] [--fresh]] [NAME...] [-E FILTERSET]
-#   --full    adds the slow tests: emulated guests, packaging, the oldest nft, long runs, older releases, the benchmarks and the macOS check
-#             Outside CI, it records each pass and skips what has passed for the same sources.
-#   --left    lists what the full tier has left to run, and runs none of it
-#   --fresh   first forgets the passes for these sources
+# Usage: integration/test.sh [--full | --suite SUITE...] [NAME...] [-E FILTERSET]
+#   --suite   runs a suite of integration/suites.txt, with its slow tests; needs cargo-nextest, and can be repeated
+#   --full    runs all suites, in turn
 #   NAME      runs only the tests whose names contain it
 #   -E        runs only the tests that match a nextest filterset
 # Captures of failed tests are in target/lab-failures.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-arguments=() filterset='' left='' fresh=''
+# Prints the name and the filterset of each suite.
+suite_table() { grep -vE '^(#|$)' integration/suites.txt; }
+mapfile -t all_suites < <(suite_table | awk '{ print $1 }')
+
+# Usage: suite_filterset SUITE. A test belongs to the first suite that matches it.
+suite_filterset() {
+    local name matches earlier=
+    while read -r name matches; do
+        if [ "$name" = "$1" ]; then echo "($matches)$earlier"; fi
+        earlier+=" - ($matches)"
+    done < <(suite_table)
+}
+
+add_suite() {
+    if [ -z "$(suite_filterset "$1")" ]; then
+        echo "there is no suite '$1'. Pass one of these to --suite: ${all_suites[*]}" >&2
+        exit 2
+    fi
+    suites+=("$1")
+    export OVERLAYD_TEST_FULL=1
+}
+
+arguments=() filterset='' suites=()
 while [ $# -gt 0 ]; do
     case $1 in
     --full) export OVERLAYD_TEST_FULL=1 ;;
-    --left) left=1 ;;
-    --fresh) fresh=1 ;;
+    --suite) add_suite "${2:-}" && shift ;;
+    --suite=*) add_suite "${1#*=}" ;;
     -E | --filterset | --filter-expr) filterset+="${filterset:+ | }(${2:?$1 needs a filterset})" && shift ;;
     -E=* | --filterset=* | --filter-expr=*) filterset+="${filterset:+ | }(${1#*=})" ;;
     -E*) filterset+="${filterset:+ | }(${1#-E})" ;;
@@ -25,19 +45,6 @@ while [ $# -gt 0 ]; do
     shift
 done
 . deploy/setup.sh
-
-resume() { python3 -B integration/resume/resume.py "$@"; }
-resume_mode=
-if [ -n "${OVERLAYD_TEST_FULL:-}" ] && [ "${CI:-}" != true ] && [ -e .git ] && cargo nextest --version >/dev/null 2>&1; then
-    resume_mode=rest
-    if [ -n "${arguments[*]}$filterset" ]; then resume_mode=selected; fi
-    if [ -n "$left" ]; then resume_mode=left; fi
-    need python3 python3
-elif [ -n "$left$fresh" ]; then
-    echo "--left and --fresh need --full, cargo-nextest and a git checkout, and do not work with CI=true." >&2
-    exit 2
-fi
-recorded_stage() { stage "$1" ${resume_mode:+resume stage "$1"} "${@:2}"; }
 
 # Property tests try the same cases in every run of the default tier, and new ones in the full tier.
 if [ -z "${OVERLAYD_TEST_FULL:-}" ]; then
@@ -56,6 +63,7 @@ threads=$(($(nproc) * 2))
 if cargo nextest --version >/dev/null 2>&1; then
     profile=default
     if [ "${CI:-}" = true ]; then profile=ci; fi
+    if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then profile=full; fi
     run_tests() {
         local report=target/nextest/$profile/junit.xml ignored=default unmet= code=0
         if [ "$(id -u)" -eq 0 ]; then
@@ -66,7 +74,7 @@ if cargo nextest --version >/dev/null 2>&1; then
         fi
         rm -f "$report"
         # One -E, because nextest takes the union of several.
-        ${resume_mode:+resume "$resume_mode"} cargo nextest run --locked --workspace --no-fail-fast --profile "$profile" --test-threads "$threads" \
+        cargo nextest run --locked --workspace --no-fail-fast --profile "$profile" --test-threads "$threads" \
             --run-ignored "$ignored" -E "(${filterset:-all()})$unmet" "$@" || code=$?
         if [ -f "$report" ]; then
             echo "slowest tests:"
@@ -74,8 +82,8 @@ if cargo nextest --version >/dev/null 2>&1; then
         fi
         return "$code"
     }
-elif [ -n "$filterset" ]; then
-    echo "-E needs cargo-nextest. Install it, or select tests by name." >&2
+elif [ -n "$filterset${suites[*]}" ]; then
+    echo "-E and --suite need cargo-nextest. Install it, or select tests by name, with --full for the slow ones." >&2
     exit 2
 else
     run_tests() {
@@ -98,8 +106,26 @@ cores() {
             return 1
         fi
     done
+}
+
+examples_in_docs() { cargo test --locked --workspace --doc --quiet; }
+
+# What the full tier checks beside the tests.
+other_checks() {
+    stage "examples in docs" examples_in_docs
+    stage "cores without drivers" cores
     # These two import all the others. Their features differ from the tests', so every dependency is checked again.
-    if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then cargo check --locked --package desired --package requests --lib; fi
+    stage "cores without features" cargo check --locked --package desired --package requests --lib
+    stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief
+    stage "client for macOS" integration/check-macos.sh
+}
+
+run_suite() {
+    local filterset code=0
+    filterset=$(suite_filterset "$1")
+    run_tests || code=$?
+    if [ "$1" = release ]; then other_checks; fi
+    return "$code"
 }
 
 # Runs a script that downloads a program. Without the program, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
@@ -107,15 +133,11 @@ optional() { [ "$(id -u)" -ne 0 ] || "$1" >/dev/null || true; }
 
 programs() { . integration/programs.sh && install_missing && optional integration/docker.sh && optional integration/traefik.sh && optional integration/sshd.sh; }
 
-releases=(4d9c86c2)
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(d38cd084 033f7ad9 6f949a0a 109a418 c01ca53); fi
-
 stage "packages for the build" install_missing
-if [ -n "$fresh" ]; then resume forget; fi
 trap wait EXIT
 stage "packages for the tests" programs &
 installing=$!
-stage "releases" integration/released.sh "${releases[@]}"
+stage "previous release" integration/released.sh
 stage "build" cargo test --locked --workspace --lib --bins --tests --no-run --quiet
 wait "$installing"
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "programs for the recipes" optional integration/recipes.sh; fi
@@ -127,20 +149,29 @@ if [ -x /usr/bin/python3 ] && [ "$(command -v python3)" != /usr/bin/python3 ]; t
     export PATH=$programs:$PATH
 fi
 if [ -n "${arguments[*]}$filterset" ]; then
+    within=
+    for suite in "${suites[@]}"; do within+="${within:+ | }($(suite_filterset "$suite"))"; done
+    if [ -n "$within" ]; then filterset="(${filterset:-all()}) & ($within)"; fi
     stage "selected tests" run_tests "${arguments[@]}"
-    exit
+elif [ -z "${OVERLAYD_TEST_FULL:-}" ]; then
+    # rustdoc uses one processor, so the tests run beside it.
+    stage "examples in docs" examples_in_docs &
+    examples=$!
+    stage "tests" run_tests
+    stage "cores without drivers" cores
+    wait "$examples"
+elif cargo nextest --version >/dev/null 2>&1; then
+    if [ ${#suites[@]} -eq 0 ]; then suites=("${all_suites[@]}"); fi
+    failed=
+    for suite in "${suites[@]}"; do
+        (stage "suite $suite" run_suite "$suite") || failed+=" --suite $suite"
+    done
+    if [ -n "$failed" ]; then
+        echo "some suites have failed. To run them again: integration/test.sh$failed" >&2
+        exit 1
+    fi
+else
+    stage "tests" run_tests
+    other_checks
 fi
-if [ -n "$left" ]; then
-    run_tests
-    resume left-stages "brief benchmarks" "client for macOS"
-    exit
-fi
-# rustdoc uses one processor, so the tests run beside it.
-stage "examples in docs" cargo test --locked --workspace --doc --quiet &
-examples=$!
-stage "tests" run_tests
-stage "cores without drivers" cores
-wait "$examples"
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then recorded_stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then recorded_stage "client for macOS" integration/check-macos.sh; fi
 echo "== all stages of test.sh: $SECONDS s"

@@ -71,7 +71,9 @@ impl Scenario {
             return Some("needs integration/test.sh --full".into());
         }
         let (feature, why) = missing(&self.needs)?;
-        (!features::is_expected(feature)).then(|| why.lines().next().unwrap_or_default().into())
+        // nextest matches two listings by this text, so it omits a probe's command, which has a pid.
+        let summary = why.split(['\n', '`']).next().unwrap_or_default();
+        (!features::is_expected(feature)).then(|| summary.trim_end_matches([':', ' ']).into())
     }
 
     fn trial(self, run: fn(&Self) -> Result<()>) -> Trial {
@@ -113,7 +115,7 @@ impl Scenario {
     }
 }
 
-/// Whether this is a run of `integration/test.sh --full`, which sets `OVERLAYD_TEST_FULL`.
+/// Whether this is a run of a suite, for which `integration/test.sh` sets `OVERLAYD_TEST_FULL`.
 pub fn is_full_run() -> bool {
     std::env::var_os("OVERLAYD_TEST_FULL").is_some()
 }
@@ -135,9 +137,9 @@ pub fn main(mut scenarios: Vec<Scenario>) -> ExitCode {
     let trials = scenarios.into_iter().map(|scenario| scenario.trial(run)).collect();
     let conclusion = libtest_mimic::run(&arguments, trials);
     // A feature can disappear after nextest has listed the tests. Nextest reads only the exit code,
-    // so `integration/resume` would record the ignored scenario as passed.
-    let is_recorded = std::env::var_os("OVERLAYD_TEST_RECORDED").is_some();
-    if is_recorded && arguments.exact && conclusion.num_passed + conclusion.num_failed == 0 {
+    // so it would report the ignored scenario as passed.
+    let is_nextest = std::env::var_os("NEXTEST").is_some();
+    if is_nextest && arguments.exact && conclusion.num_passed + conclusion.num_failed == 0 {
         eprintln!("the scenario did not run: a feature that it needs is no longer available");
         return ExitCode::FAILURE;
     }
