@@ -12,5 +12,7 @@ if [ "$(id -u)" -ne 0 ]; then
     exit 1
 fi
 stage "packages" install_missing
-stage "build" cargo build --profile demo --locked --package overlayd
-exec "${CARGO_TARGET_DIR:-target}/demo/overlayd" demo "$@"
+# integration/test.sh reuses this build, because both resolve the same features: --workspace selects the same packages, and --examples
+# adds the features of their dev-dependencies. The workspace has no examples, so only overlayd is compiled.
+stage "build" cargo build --locked --workspace --bin overlayd --examples
+exec "${CARGO_TARGET_DIR:-target}/debug/overlayd" demo "$@"
