@@ -27,16 +27,6 @@ fail() {
     exit 1
 }
 
-# installer: prints the first program that has `overlayd install`. Releases before 0.2.0 lack it, so a newer program installs and removes them.
-installer() {
-    local program
-    for program in "$binary" "$shipped" "$installed"; do
-        case $program in */*) ;; *) program=./$program ;; esac
-        if "$program" install --help >/dev/null 2>&1; then echo "$program" && return; fi
-    done
-    fail "$binary does not run on this host, or is older than 0.2.0" "cargo build --release --package overlayd"
-}
-
 binary='' prefix='' destdir=${DESTDIR:-} start=yes uninstall='' purge=''
 while [ $# -gt 0 ]; do
     case $1 in
@@ -74,5 +64,5 @@ else
     arguments=(install --binary "$binary" ${destdir:+--destdir "$destdir"})
     if [ "$start" = no ]; then arguments+=(--no-start); fi
 fi
-program=$(installer)
-"$program" "${arguments[@]}" ${prefix:+--prefix "$prefix"} || exit 1
+[[ $binary == */* ]] || binary=./$binary
+"$binary" "${arguments[@]}" ${prefix:+--prefix "$prefix"} || exit 1

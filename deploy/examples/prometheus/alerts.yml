@@ -56,9 +56,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}
-      # The second term covers 0.1.0 agents, which report no severity.
       - alert: OverlaydWarning
-        expr: overlayd_problem_info{severity="warning", code!~"crash_loop|service_degraded|failover_at_risk|standby_missing|standby_failed"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
+        expr: overlayd_problem_info{severity="warning", code!~"crash_loop|service_degraded|failover_at_risk|standby_missing|standby_failed"}
         for: 30m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}

@@ -180,7 +180,7 @@ fn networkd_keeps_our_rules(machine: &Machine<'_>) -> Result<()> {
     Ok(())
 }
 
-/// 109a418 has no `install` command. The prefix is outside systemd's search path.
+/// The prefix is outside systemd's search path.
 fn older_release(lab: &Lab) -> Result<()> {
     share_binary(lab)?;
     fs::copy(Release::Previous.binary()?, shared(lab).join("previous"))?;

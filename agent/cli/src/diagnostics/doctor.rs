@@ -180,9 +180,7 @@ fn unsupervised_keeper(keeper: &Result<Option<KeeperInfo>, KeeperError>) -> Opti
 /// then checks the firewalls itself and determines which drops matter.
 fn agent(status: &Status, root: bool) -> Vec<Check> {
     let of = |problem: &Problem| {
-        // Older agents send no severity.
-        let known = || Some(problem.code.parse::<ProblemCode>().ok()?.severity().as_str());
-        let is_error = problem.severity.as_deref().or_else(known) == Some(Severity::Error.as_str());
+        let is_error = problem.severity.as_deref() == Some(Severity::Error.as_str());
         let text = format!("{}: {}", problem.code, problem.message);
         Check { hint: problem.hint.clone(), ..Check::new(Outcome::bad_if(is_error), "agent", text) }
     };
@@ -432,7 +430,6 @@ mod tests {
         };
         let problem = |code| Problem::new(code, "");
         assert!(is_bad(problem(ProblemCode::TunnelBlocked), true));
-        assert!(is_bad(Problem { severity: None, ..problem(ProblemCode::PortNotHeld) }, true));
         assert!(!is_bad(problem(ProblemCode::FewManagers), true));
         assert!(is_bad(problem(ProblemCode::FirewallDrops), false));
         assert!(!is_bad(problem(ProblemCode::FirewallDrops), true), "root has its own check");

@@ -125,19 +125,15 @@ fn only_sandbox<'a>(
         return Err(Failure::new(format!("{target} is ambiguous: it matches {}", list(names)))
             .hint("use NETWORK/NAME or an ID"));
     }
-    let failure = Failure::new(format!("cannot find the network namespace of {target}"));
-    match path {
-        Some(path) => Ok((first, path)),
-        None if first.ifname.is_some() => Err(failure
-            .because_of("the running agent is older than this command")
-            .hint("restart the agent to finish the upgrade")),
-        None => Err(failure.because_of("its sandbox no longer exists")),
-    }
+    let path = path.ok_or_else(|| {
+        Failure::new(format!("cannot find the network namespace of {target}"))
+            .because_of("its sandbox no longer exists")
+    })?;
+    Ok((first, path))
 }
 
-/// The path of an endpoint's namespace. Older agents omit it, so the PID is the fallback.
 fn netns_path(endpoint: &Endpoint) -> Option<PathBuf> {
-    endpoint.netns.as_ref().map(PathBuf::from).or(endpoint.pid.map(process_netns))
+    endpoint.netns.as_ref().map(PathBuf::from)
 }
 
 fn process_netns(pid: u32) -> PathBuf {
@@ -151,26 +147,18 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 mod tests {
     use super::*;
 
-    fn endpoint(network: &str, netns: Option<&str>, pid: Option<u32>) -> Endpoint {
+    fn endpoint(network: &str, netns: &str) -> Endpoint {
         let web = client::fixtures::endpoints().into_iter().find(|e| e.name == "web");
         let web = web.expect("the fixtures have one");
-        Endpoint { network: network.into(), netns: netns.map(Into::into), pid, ..web }
+        Endpoint { network: network.into(), netns: Some(netns.into()), ..web }
     }
 
     #[test]
     fn a_name_is_ambiguous_only_across_sandboxes() {
-        let [app, back] = ["app", "back"].map(|network| endpoint(network, Some("/a"), None));
+        let [app, back] = ["app", "back"].map(|network| endpoint(network, "/a"));
         assert_eq!(only_sandbox(&[&app, &back], "web").expect("one sandbox").1, Path::new("/a"));
-        let other = endpoint("other", Some("/b"), None);
+        let other = endpoint("other", "/b");
         let failure = only_sandbox(&[&app, &other], "web").expect_err("two sandboxes");
         assert!(failure.message.contains("app/web (eeeeeeee), other/web"), "{failure}");
-    }
-
-    #[test]
-    fn an_older_agent_is_enough_for_an_endpoint_with_a_process() {
-        let (with, without) = (endpoint("app", None, Some(7)), endpoint("app", None, None));
-        assert_eq!(only_sandbox(&[&with], "web").expect("a pid").1, Path::new("/proc/7/ns/net"));
-        let failure = only_sandbox(&[&without], "web").expect_err("no path");
-        assert!(failure.to_string().contains("agent is older"), "{failure}");
     }
 }

@@ -62,8 +62,8 @@ pub(crate) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyh
     Ok(ended.exit)
 }
 
-/// Refuses `host` or `none` if the cluster has a network of that name, which the first release
-/// could create.
+/// Refuses `host` or `none` if the cluster has a network of that name, which stored records
+/// can contain.
 ///
 /// Both modes work without an agent and outside a cluster, so a failed lookup is not an error.
 async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {

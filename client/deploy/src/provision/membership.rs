@@ -200,9 +200,6 @@ pub(super) async fn set_label(
 ) -> Result<(), Failure> {
     let add = value.into_iter().map(|value| (key.to_owned(), value)).collect();
     let request = NodeLabelsRequest { add, remove: [key.to_owned()].into() };
-    match client.label_node(&node.id, &request).await {
-        // A cluster whose level has no labels has no deployments either.
-        Err(error) if !error.has_code(ErrorCode::UpgradeRequired) => Err(error.into()),
-        _ => Ok(()),
-    }
+    client.label_node(&node.id, &request).await?;
+    Ok(())
 }
