@@ -46,12 +46,12 @@ while [ $# -gt 0 ]; do
 done
 if [ -n "$purge" ] && [ -z "$uninstall" ]; then fail "--purge goes with --uninstall"; fi
 
-# The release tarball has the program next to this script.
+# The release tarball has the program and its manual next to this script.
 shipped=$here/overlayd
 [ -f "$shipped" ] || shipped=${CARGO_TARGET_DIR:-$here/../target}/release/overlayd
 installed=${prefix%/}/bin/overlayd
 # Every installation links the netavark plugin to its program.
-[ -n "$prefix" ] || installed=$(readlink -e /usr/lib/netavark/overlayd-netavark) || installed=/usr/bin/overlayd
+[ -n "$prefix" ] || installed=$(readlink "$destdir/usr/lib/netavark/overlayd-netavark") || installed=/usr/bin/overlayd
 
 if [ -n "$uninstall" ]; then
     [ -z "$destdir" ] || fail "--uninstall is for this host, not for --destdir"
@@ -66,3 +66,9 @@ else
 fi
 [[ $binary == */* ]] || binary=./$binary
 "$binary" "${arguments[@]}" ${prefix:+--prefix "$prefix"} || exit 1
+
+if [ -z "$uninstall" ] && [ "$binary" -ef "$here/overlayd" ] && [ -d "$here/manual" ]; then
+    docs=$destdir${installed%/bin/overlayd}/share/doc/overlayd
+    cp -R "$here/manual/." "$docs"
+    chmod -R u=rwX,go=rX "$docs"
+fi

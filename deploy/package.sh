@@ -90,12 +90,26 @@ inspect() {
     fi
 }
 
+# Usage: write_manual DIRECTORY. Copies the README, the pages that it links to and docs/. Their links are changed to suit
+# share/doc/overlayd, where `overlayd install` puts the examples, the schema and the licence.
+write_manual() {
+    mkdir -p "$1"
+    tar -C "$here/.." --exclude '.*' --mode u=rwX,go=rX -c {CHANGELOG,CONTRIBUTING,README,SECURITY}.md docs | tar -C "$1" --no-same-owner -x
+    find "$1" -name '*.md' -exec sed -i 's,](deploy/,](,g; s,\.\./deploy/,../,g; s,](LICENSE),](copyright),g' {} +
+}
+
+# Usage: write_tree DIRECTORY. Writes the files of a package below it.
+write_tree() {
+    "$here/install.sh" --binary "$binary" --destdir "$1"
+    write_manual "$1/usr/share/doc/overlayd"
+}
+
 # Each make_FORMAT takes an empty directory, and sets $package to the file it has written.
 
 make_deb() {
     local tree=$1
     package=$out/overlayd_${version}_$architecture.deb
-    "$here/install.sh" --binary "$binary" --destdir "$tree"
+    write_tree "$tree"
     mkdir "$tree/DEBIAN"
     install -m 0755 -t "$tree/DEBIAN" "$here"/debian/{postinst,prerm,postrm}
     echo /etc/overlayd/config.yaml >"$tree/DEBIAN/conffiles"
@@ -119,7 +133,7 @@ END
 make_rpm() {
     local tree=$1/tree payload=w6.xzdio
     package=$out/overlayd-$version-1.$cpu.rpm
-    "$here/install.sh" --binary "$binary" --destdir "$tree"
+    write_tree "$tree"
     # The layout follows the build host, but RPM distributions use zsh's own directory.
     if [ -d "$tree/usr/share/zsh/vendor-completions" ]; then mv "$tree"/usr/share/zsh/{vendor-completions,site-functions}; fi
     find "$tree" ! -type d ! -path "$tree/etc/*" ! -path "$tree/usr/share/doc/*" -printf '/%P\n' >"$1/files"
@@ -137,6 +151,7 @@ make_tar() {
     install -D -m 0755 "$binary" "$1/$name/overlayd"
     install -m 0755 "$here/install.sh" "$1/$name"
     install -m 0644 "$here"/../{LICENSE,README.md} "$1/$name"
+    write_manual "$1/$name/manual"
     if [ -n "$quick" ]; then level=-1; fi
     tar -C "$1" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -n "$level" >"$package"
 }

@@ -40,6 +40,7 @@ fn deb(lab: &Lab) -> Result<()> {
     ensure!(depends.contains("netbase"), "{depends}");
     let install = ["dpkg", "--install", &package];
     machine.run(&install)?;
+    has_manual(&machine, "/usr")?;
     machine.exec(&["overlayd", "uninstall"])?.explains(1, &["apt remove overlayd"])?;
     let web = Web::start(lab, &machine)?;
     web.survives_upgrade(lab, &machine, &install)?;
@@ -73,6 +74,7 @@ fn rpm(lab: &Lab) -> Result<()> {
     machine.run(&["rpm", "--install", "--nodeps", &package])?;
     machine.exec(&["overlayd", "install"])?.explains(1, &["dnf remove overlayd"])?;
     machine.run(&["test", "-e", "/usr/share/zsh/site-functions/_overlayd"])?;
+    has_manual(&machine, "/usr")?;
     let web = Web::start(lab, &machine)?;
     web.survives_upgrade(lab, &machine, &["rpm", "--reinstall", "--nodeps", &package])?;
 
@@ -95,6 +97,7 @@ fn tarball(lab: &Lab) -> Result<()> {
     let web = Web::start(lab, &machine)?;
     // Without --prefix, the script upgrades the installation that exists.
     web.survives_upgrade(lab, &machine, &["/tmp/install.sh"])?;
+    has_manual(&machine, "/usr/local")?;
     let second = ["/tmp/install.sh", "--prefix", "/usr"];
     machine.exec(&second)?.explains(1, &["installed as /usr/local/bin/overlayd"])?;
     machine.exec(&["test", "-e", "/usr/bin/overlayd"])?.fails(1)?;
@@ -309,6 +312,18 @@ impl Web {
         machine.run(&["overlayd", "wait", "--converged"])?;
         load.has_lost_nothing()
     }
+}
+
+/// Checks that the README's links resolve, and a page's link to an example.
+fn has_manual(machine: &Machine<'_>, prefix: &str) -> Result<()> {
+    let docs = format!("{prefix}/share/doc/overlayd");
+    let readme = machine.run(&["cat", &format!("{docs}/README.md")])?;
+    let targets = readme.split("](").skip(1).filter_map(|link| link.split([')', '#']).next());
+    let local: Vec<_> = targets.filter(|target| !target.contains("://")).collect();
+    ensure!(local.contains(&"docs/guides/install.md"), "{local:?}");
+    machine.run(&[&["env", "-C", &docs, "ls"], &local[..]].concat())?;
+    let page = format!("{docs}/docs/reference/podman-cni.md");
+    machine.run(&["grep", "-F", "](../../examples/overlayd.conflist)", &page]).map(drop)
 }
 
 /// Runs a command that removes overlayd while [`Web`] is attached, and returns its stdout.

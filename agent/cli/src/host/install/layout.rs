@@ -1,5 +1,5 @@
-//! The files of an installation. Packages, the tarball and `overlayd install` all get them from
-//! here.
+//! The files of an installation, except the manual. Packages, the tarball and `overlayd install`
+//! all get them from here.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -61,7 +61,7 @@ impl Layout {
         // This step runs the new binary, so it comes first. A binary that cannot run on this host
         // then fails before it replaces a working one.
         self.write_completions(binary)?;
-        self.write_manual(binary)?;
+        self.write_man_pages(binary)?;
 
         let source = File::open(binary);
         let source = source.with_context(|| format!("cannot read {}", binary.display()))?;
@@ -75,7 +75,7 @@ impl Layout {
             write_file(&self.unit(name), text.as_bytes(), 0o644)?;
         }
         write_file(&self.in_root(NETWORKD_DROP_IN), NETWORKD.as_bytes(), 0o644)?;
-        self.write_docs()?;
+        self.write_docs(binary)?;
         let config = self.in_root(DEFAULT_CONFIG);
         if config.symlink_metadata().is_err() {
             write_file(&config, CONFIG.as_bytes(), 0o644)?;
@@ -125,7 +125,7 @@ impl Layout {
         Ok(())
     }
 
-    fn write_manual(&self, binary: &Path) -> anyhow::Result<()> {
+    fn write_man_pages(&self, binary: &Path) -> anyhow::Result<()> {
         // Remove the old pages, because the installed version may have had other commands.
         for page in self.manual_pages(".1.gz")? {
             removed(&page, fs::remove_file(&page))?;
@@ -134,7 +134,7 @@ impl Layout {
         run(Command::new("gzip").args(["-9nf", "--"]).args(self.manual_pages(".1")?)).map(drop)
     }
 
-    /// The files `overlayd<suffix>` and `overlayd-*<suffix>` in the manual's directory.
+    /// The files `overlayd<suffix>` and `overlayd-*<suffix>` in the directory of man pages.
     fn manual_pages(&self, suffix: &str) -> anyhow::Result<Vec<PathBuf>> {
         let dir = self.in_prefix(MAN_DIR);
         let entries = match fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
@@ -149,23 +149,13 @@ impl Layout {
         Ok(entries.iter().filter(is_ours).map(fs::DirEntry::path).collect())
     }
 
-    fn write_docs(&self) -> anyhow::Result<()> {
+    /// Writes the licence, the schema and the examples. The packages and the tarball's `install.sh`
+    /// add the manual to the same directory.
+    fn write_docs(&self, binary: &Path) -> anyhow::Result<()> {
         let docs = self.in_prefix(DOC_DIR);
-        // Clear the directories, because the installed version may have had other files.
-        for dir in [docs.join("docs"), docs.join("examples")] {
-            removed(&dir, fs::remove_dir_all(&dir))?;
-        }
-        for (name, bytes) in PAGES {
-            let Ok(text) = str::from_utf8(bytes) else {
-                write_file(&docs.join(name), *bytes, 0o644)?;
-                continue;
-            };
-            // These link targets are installed under other paths than they have in the repository.
-            let text = text
-                .replace("](deploy/", "](")
-                .replace("../deploy/", "../")
-                .replace("](LICENSE)", "](copyright)");
-            write_file(&docs.join(name), text.as_bytes(), 0o644)?;
+        // The manual and the examples of the binary that is replaced may describe another version.
+        if fs::canonicalize(binary)? != fs::canonicalize(self.binary())? {
+            removed(&docs, fs::remove_dir_all(&docs))?;
         }
         for (name, text) in DOCS.iter().chain(EXAMPLES) {
             let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
@@ -251,8 +241,6 @@ const UNITS: [(&str, &str); 3] = embed_all!("deploy/systemd/":
     "overlayd-drain.service",
     "overlayd-keeper.service"
 );
-/// The README, the pages that it links to, and the files in `docs/`. `build.rs` writes the list.
-const PAGES: &[(&str, &[u8])] = &include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 const DOCS: &[(&str, &str)] = &[
     ("copyright", embed!("LICENSE")),
     ("overlayd.schema.json", embed!("deploy/overlayd.schema.json")),
@@ -284,17 +272,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_in_the_installed_readme_resolve() {
-        let root = tempfile::tempdir().expect("a temporary directory");
+    fn manual_is_removed_only_with_the_binary_that_it_describes() -> anyhow::Result<()> {
+        let root = tempfile::Builder::new().prefix("ovt-").tempdir()?;
         let layout = Layout::new(Some(root.path()), None);
-        layout.write_docs().expect("a writable directory");
-        let docs = layout.in_prefix(DOC_DIR);
-        let readme = fs::read_to_string(docs.join("README.md")).expect("it is installed");
-        let targets = readme.split("](").skip(1).filter_map(|link| link.split([')', '#']).next());
-        let local: Vec<_> = targets.filter(|target| !target.contains("://")).collect();
-        assert!(local.contains(&"docs/guides/install.md"), "{local:?}");
-        for target in local {
-            assert!(docs.join(target).exists(), "{target} is not installed");
+        let new_binary = root.path().join("overlayd");
+        let page = layout.in_prefix(DOC_DIR).join("docs/README.md");
+        for file in [&layout.binary(), &new_binary, &page] {
+            write_file(file, io::empty(), 0o644)?;
         }
+
+        layout.write_docs(&layout.binary())?;
+        assert!(page.exists());
+        layout.write_docs(&new_binary)?;
+        assert!(!page.exists());
+        assert!(layout.in_prefix(DOC_DIR).join("examples/overlayd.conflist").exists());
+        Ok(())
     }
 }

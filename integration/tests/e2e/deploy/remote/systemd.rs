@@ -113,7 +113,7 @@ fn upgrade(lab: &Lab) -> Result<()> {
     let installed = manager.run(&query)?;
     ensure!(installed == format!("{VERSION} install ok installed"), "{installed}");
     worker.exec(&query)?.fails(1)?;
-    // `overlayd install` replaces the manual too, which a copy of the binary would not.
+    // `overlayd install` replaces the man pages too, which a copy of the binary would not.
     worker.run(&["sh", "-c", "zgrep -qF $0 /usr/local/share/man/man1/overlayd.1.gz", VERSION])?;
     for (machine, requests) in machines.iter().zip(inside) {
         machine.run(&["grep", "# edited", "/etc/overlayd/config.yaml"])?;
