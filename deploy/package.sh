@@ -111,7 +111,8 @@ make_deb() {
     package=$out/overlayd_${version}_$architecture.deb
     write_tree "$tree"
     mkdir "$tree/DEBIAN"
-    install -m 0755 -t "$tree/DEBIAN" "$here"/debian/{postinst,prerm,postrm}
+    install -m 0755 -t "$tree/DEBIAN" "$here"/debian/{preinst,postinst,prerm,postrm}
+    sed -i "/^# include check-upgrade.sh$/r $here/check-upgrade.sh" "$tree/DEBIAN/preinst"
     echo /etc/overlayd/config.yaml >"$tree/DEBIAN/conffiles"
     cat >"$tree/DEBIAN/control" <<END
 Package: overlayd
@@ -141,7 +142,7 @@ make_rpm() {
     # In an RPM version, a tilde marks a pre-release and a dash is not allowed.
     rpmbuild -bb --quiet --target "$cpu-linux" --define "_topdir $1/rpm" --define "_rpmfilename overlayd.rpm" \
         --define "_binary_payload $payload" --define "overlayd_version ${version//-/\~}" --define "overlayd_staging $1" \
-        ${libc:+--define "overlayd_glibc $libc"} "$here/rpm/overlayd.spec" >&2
+        --define "overlayd_sources $(realpath "$here")" ${libc:+--define "overlayd_glibc $libc"} "$here/rpm/overlayd.spec" >&2
     mv "$1/rpm/RPMS/overlayd.rpm" "$package"
 }
 

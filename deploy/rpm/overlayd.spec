@@ -34,6 +34,8 @@ cp -a "%{overlayd_staging}/tree/." "%{buildroot}"
 /usr/share/doc/overlayd
 
 %pre
+%(cat "%{overlayd_sources}/check-upgrade.sh")
+check_upgrade /usr/bin/overlayd || exit 1
 # Members of this group can use the API socket, which is equivalent to root.
 getent group overlayd >/dev/null || groupadd --system overlayd
 

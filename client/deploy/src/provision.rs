@@ -5,6 +5,7 @@
 
 pub(crate) mod add;
 mod artifact;
+mod eligibility;
 mod health;
 pub(crate) mod host_key;
 mod join;

@@ -1,5 +1,7 @@
 //! Each way to install overlayd, on a machine with systemd.
 
+mod refusal;
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +29,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("package::deb_of_a_pre_release_sorts_first", 1, pre_release).needs(&needs),
         Scenario::new("package::cargo_install_from_git", 2, cargo_install).needs(&with_git_url),
     ];
-    scenarios.map(Scenario::full_tier).into()
+    scenarios.map(Scenario::full_tier).into_iter().chain(refusal::scenarios()).collect()
 }
 
 fn deb(lab: &Lab) -> Result<()> {

@@ -1,5 +1,6 @@
 //! `overlayd install` and `overlayd uninstall`: the steps on a live host. [`layout`] has the files.
 
+mod eligibility;
 mod layout;
 mod programs;
 
@@ -68,6 +69,9 @@ pub(crate) fn install(args: &InstallArgs, io: &mut Io<'_>) -> anyhow::Result<u8>
             .because_of(format!("overlayd is installed as {}", current.display()))
             .hint("omit --prefix to upgrade that installation, or run `overlayd uninstall` first")
             .into());
+    }
+    if !eligibility::may_install(&binary)? {
+        return Ok(1);
     }
     require("nft", "nftables")?;
     require("ip", "iproute2")?;

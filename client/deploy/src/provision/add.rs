@@ -7,6 +7,7 @@ use api::error::Failure;
 use api::types::{Cluster, Status};
 
 use super::artifact::Artifact;
+use super::eligibility;
 use super::host_key::{HostKeyPolicy, log_in};
 use super::join::Join;
 use super::machine::Machine;
@@ -131,10 +132,16 @@ async fn check<'a>(
         node_id(&candidate.machine.name, candidate.status.clone()?, cluster_id).err()
     }));
     combine(failures)?;
+    if let Some(cluster) = &cluster {
+        eligibility::check_cluster(&source.version, cluster)?;
+    }
 
     for candidate in &mut candidates {
         let running = candidate.status.as_ref().and_then(|status| Version::parse(&status.version));
         if !candidate.is_member() && running.is_none_or(|running| running < source.version) {
+            if let Some(status) = &candidate.status {
+                eligibility::check_agent(&source.version, &candidate.machine.name, status)?;
+            }
             candidate.artifact = Some(source.artifact(&candidate.machine).await?);
         }
     }

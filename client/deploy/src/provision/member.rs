@@ -4,7 +4,7 @@ use std::io;
 use std::rc::Rc;
 
 use api::error::{Failure, escape_untrusted};
-use api::types::{Node, Problem};
+use api::types::{Node, Problem, Status};
 
 use super::machine::Machine;
 use super::membership;
@@ -21,7 +21,8 @@ pub(super) struct Member<'a> {
     pub(super) machine: Machine,
     /// The version of its agent, or `None` if that is down.
     pub(super) version: Option<Version>,
-    pub(super) problems: Vec<Problem>,
+    /// `None` if its agent is down.
+    pub(super) status: Option<Status>,
     /// Whether an earlier run has upgraded it, and has not seen it stay healthy.
     pub(super) is_unconfirmed: bool,
     /// The cluster's protocol level.
@@ -71,14 +72,8 @@ impl<'a> Member<'a> {
             return Err(Failure::new(format!("the SSH destination of {name} is not that node"))
                 .hint(format!("add --ssh-host {name}=DESTINATION or --skip-host {name}")));
         }
-        let mut member = Self {
-            node,
-            machine,
-            version: None,
-            problems: Vec::new(),
-            is_unconfirmed: false,
-            level,
-        };
+        let mut member =
+            Self { node, machine, version: None, status: None, is_unconfirmed: false, level };
         let Some(status) = status else { return Ok(member) };
         let version = Version::parse(&status.version).ok_or_else(|| {
             Failure::new(format!(
@@ -88,9 +83,13 @@ impl<'a> Member<'a> {
             .hint(format!("upgrade it manually, and add --skip-host {name}"))
         })?;
         member.version = Some(version);
-        member.problems = status.problems;
+        member.status = Some(status);
         member.is_unconfirmed = member.previous_version().await?.is_some();
         Ok(member)
+    }
+
+    pub(super) fn problems(&self) -> &[Problem] {
+        self.status.as_ref().map_or(&[], |status| &status.problems)
     }
 
     /// Whether its agent runs `version`, and would also do so after a restart.

@@ -10,6 +10,7 @@ use api::types::Node;
 use codes::ProblemCode;
 
 use super::artifact::Artifact;
+use super::eligibility;
 use super::health::{AgentProcess, HealthCheck, new_problem};
 use super::member::Member;
 use super::membership;
@@ -73,6 +74,7 @@ async fn upgrade(
     let connector = Connector::new(Rc::new(System));
     let mut source = Source::open(release.as_deref(), client, &connector, ssh).await?;
     let version = &source.version.clone();
+    eligibility::check_cluster(version, &cluster)?;
     let inspections = nodes.iter().map(|node| Member::inspect(&connector, node, ssh, level));
     let mut members = all(inspections).await?;
     // Current hosts precede outdated ones, so that a rerun cannot pass the host that stopped a run.
@@ -82,6 +84,9 @@ async fn upgrade(
     for member in &members {
         if let Some(running) = &member.version {
             source.refuse_downgrade(&member.node.name, running)?;
+        }
+        if let Some(status) = &member.status {
+            eligibility::check_agent(version, &member.node.name, status)?;
         }
     }
     let mut steps = Vec::new();
@@ -101,7 +106,7 @@ async fn upgrade(
     let mut fallback =
         if baseline.is_empty() { client.status().await?.problems } else { Vec::new() };
     fallback.retain(|problem| problem.code != ProblemCode::KeeperVersion.as_str());
-    let known = baseline.iter().flat_map(|member| &member.problems).chain(&fallback);
+    let known = baseline.iter().flat_map(|member| member.problems()).chain(&fallback);
     let known = &Vec::from_iter(known);
     let health = HealthCheck { client, version, timeout: *timeout, known };
     Upgrade { health, monitor: *monitor, output }.run(&steps).await?;
@@ -202,7 +207,7 @@ impl Upgrade<'_> {
                 output.answer(&format!("{name} was upgraded from {before} to {version}"));
             }
             Some(_) => {
-                if let Some(problem) = new_problem(&member.problems, &[]) {
+                if let Some(problem) = new_problem(member.problems(), &[]) {
                     output.notice(&format!("{name} reports {problem}"));
                 }
                 output.answer(&format!("{name} already runs {version}"));

@@ -36,6 +36,12 @@ impl Version {
             text: text.to_owned(),
         })
     }
+
+    /// The major and the minor number.
+    pub(super) fn series(&self) -> (u64, u64) {
+        let [major, minor, _] = self.numbers;
+        (major, minor)
+    }
 }
 
 impl fmt::Display for Version {

@@ -1,0 +1,87 @@
+//! Whether a binary may replace the running agent. The rules are in `deploy/check-upgrade.sh`,
+//! which the packages run too.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Context;
+
+use super::programs::run;
+
+const SCRIPT: &str = include_str!("../../../../../deploy/check-upgrade.sh");
+
+/// If it returns `false`, the reason and the remedy have been printed on stderr.
+pub(super) fn may_install(binary: &Path) -> anyhow::Result<bool> {
+    // The installation of 0.5.0 is itself the remedy.
+    if run(Command::new(binary).arg("--version"))?.starts_with(b"overlayd 0.5.") {
+        return Ok(true);
+    }
+    let script = format!("{SCRIPT}\ncheck_upgrade \"$0\"");
+    let status = Command::new("sh").args(["-c", &script]).arg(binary).status();
+    Ok(status.context("cannot run sh")?.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Replaces the script's call of the installed binary. Like 0.1.0, it can lack `--local`.
+    const AGENT: &str = r#"timeout() {
+        case "$*:$STATUS" in *: | *--local:*'"0.1.0"'*) return 2 ;; esac
+        printf '%s\n' "$STATUS"
+    }"#;
+
+    /// Returns the refusal for an agent that prints this status, or that is down.
+    fn refusal(status: &str) -> Option<String> {
+        let script = format!("set -e\n{AGENT}\n{SCRIPT}\ncheck_upgrade overlayd");
+        let output = Command::new("sh").args(["-c", &script]).env("STATUS", status).output();
+        let output = output.expect("sh runs");
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.success(), text.is_empty(), "{text}");
+        (!text.is_empty()).then_some(text)
+    }
+
+    /// The node's own level must not be taken for the cluster's.
+    fn status(version: &str, cluster: &Value, problem: &str) -> String {
+        let status = json!({
+            "version": version,
+            "node": {"version": version, "level": 6},
+            "cluster": cluster,
+            "problems": [{"code": problem, "message": "a \"line\"\nand another"}],
+            "workers_may": null,
+        });
+        format!("{status:#}")
+    }
+
+    fn cluster(level: u16) -> Value {
+        json!({"id": "c", "level": level, "name": "test"})
+    }
+
+    #[test]
+    fn old_agent_level_or_keeper_is_refused_with_its_remedy() {
+        let raise = "overlayd cluster raise-level";
+        for (status, remedy) in [
+            (status("0.1.0", &json!({"id": "c", "name": "test"}), "flapping"), raise),
+            (status("0.4.0", &Value::Null, "flapping"), raise),
+            (status("0.5.0", &cluster(5), "flapping"), raise),
+            (status("0.5.0", &cluster(6), "keeper_version"), "systemctl restart overlayd-keeper"),
+        ] {
+            assert!(refusal(&status).is_some_and(|text| text.contains(remedy)), "{status}");
+        }
+    }
+
+    #[test]
+    fn stopped_unjoined_or_current_agent_is_replaced() {
+        for status in [
+            String::new(),
+            status("0.5.0", &Value::Null, "flapping"),
+            status("0.5.0", &cluster(6), "keeper"),
+            status("0.6.0", &cluster(6), "keeper_version"),
+            status("0.10.0", &cluster(10), "flapping"),
+        ] {
+            assert_eq!(refusal(&status), None, "{status}");
+        }
+    }
+}
