@@ -20,9 +20,10 @@ pub(super) fn steps(
 ) -> String {
     // Replacing a host-local network removes all of the project's containers there.
     let rollout = if local_networks.by_node.is_empty() {
-        roll_out("Changed services", &changed_services(stack, changes), flags)
+        roll_out("Changed services", &changed_services(stack, changes), stack, flags)
     } else {
-        roll_out("Services to start again", &Vec::from_iter(stack.startup.deploy.keys()), flags)
+        let all = Vec::from_iter(stack.startup.deploy.keys());
+        roll_out("Services to start again", &all, stack, flags)
     };
     let mut text = String::new();
     for paragraph in [replace_local_networks(stack, local_networks, flags), rollout] {
@@ -63,24 +64,57 @@ fn replace_local_networks(stack: &Stack, found: &LocalNetworks, flags: &str) -> 
     lines
 }
 
-/// The Compose keys of the services with containers that `changes` create or update.
+/// The Compose keys of the services with containers that `changes` create or update, and of those
+/// that must start together with them.
 fn changed_services<'a>(stack: &'a Stack, changes: &[Change]) -> Vec<&'a String> {
     let services = changes.iter().filter(|change| change.subject == "service");
-    let names: BTreeSet<_> = services.map(|change| &change.name).collect();
-    let mut keys = Vec::from_iter(&stack.containers);
+    let names: BTreeSet<_> = services.clone().map(|change| &change.name).collect();
+    let mut keys = BTreeSet::from_iter(&stack.containers);
     keys.retain(|key| names.contains(&format!("{}_{}", stack.project, key.to_lowercase())));
-    keys
+    // These have no definition that would show whether they are new.
+    if services.clone().any(|change| change.action == "create") {
+        keys.extend(&stack.startup.engine_only);
+    }
+    while let Some(partner) = missing_partner(stack, &keys) {
+        keys.insert(partner);
+    }
+    keys.into_iter().filter(|key| stack.startup.deploy.contains_key(*key)).collect()
 }
 
-fn roll_out(title: &str, keys: &[&String], flags: &str) -> Vec<String> {
+/// A service outside `keys` that shares namespaces or volumes with one of them.
+fn missing_partner<'a>(stack: &'a Stack, keys: &BTreeSet<&String>) -> Option<&'a String> {
+    for (sidecar, owners) in &stack.startup.same_host {
+        for owner in owners {
+            if keys.contains(sidecar) != keys.contains(owner) {
+                return Some(if keys.contains(owner) { sidecar } else { owner });
+            }
+        }
+    }
+    None
+}
+
+fn roll_out(title: &str, keys: &[&String], stack: &Stack, flags: &str) -> Vec<String> {
     if keys.is_empty() {
         return Vec::new();
     }
-    vec![
+    let startup = &stack.startup;
+    let has_failover = keys.iter().any(|key| startup.deploy[*key].failover.is_some());
+    // `rollout` refuses both.
+    let command = if has_failover || !startup.deploy_errors.is_empty() {
+        format!("docker compose{flags} up -d --no-deps")
+    } else {
+        format!("overlayd rollout{flags}")
+    };
+    let mut lines = vec![
         format!("{title}: {}.", some_of(keys)),
         "Run `overlayd up` to deploy on all hosts, or this on each host, listing only the services that it should run:".into(),
-        format!("    overlayd rollout{flags}{}", arguments(keys)),
-    ]
+        format!("    {command}{}", arguments(keys)),
+    ];
+    let jobs = Vec::from_iter(keys.iter().filter(|key| startup.lifecycle.jobs.contains(**key)));
+    if !jobs.is_empty() {
+        lines.push(format!("One-off jobs run on every host that lists them: {}.", some_of(&jobs)));
+    }
+    lines
 }
 
 /// Quotes positional arguments for a shell.
@@ -96,14 +130,21 @@ mod tests {
     use super::*;
 
     fn stack() -> Stack {
-        let text = "name: shop
+        stack_with("")
+    }
+
+    fn stack_with(service: &str) -> Stack {
+        let text = format!(
+            "name: shop
+networks: {{edge: {{external: true}}}}
 services:
-  Web: {image: x, networks: [default, edge]}
-  db: {image: x}
-  process: {}
-  sidecar: {image: x, network_mode: 'service:db'}
-networks: {edge: {external: true}}";
-        let files = vec![Source { name: "shop.yaml".into(), text: text.into() }];
+  Web: {{image: x, networks: [default, edge]}}
+  db: {{image: x}}
+  process: {{}}
+  sidecar: {{image: x, network_mode: 'service:db'}}
+  {service}"
+        );
+        let files = vec![Source { name: "shop.yaml".into(), text }];
         read(&Request { files, ..Request::default() }).expect("a good stack").stack
     }
 
@@ -129,6 +170,36 @@ networks: {edge: {external: true}}";
         let text = steps(&stack(), &changes, &LocalNetworks::default(), " -p shop");
         assert!(text.starts_with("\nChanged services: Web.\n"), "{text}");
         assert_eq!(commands(&text), ["overlayd rollout -p shop Web"]);
+    }
+
+    fn advice(stack: &Stack, change: Change) -> String {
+        steps(stack, &[change], &LocalNetworks::default(), "")
+    }
+
+    #[test]
+    fn sidecars_are_started_and_updated_with_their_owner() {
+        let stack = stack_with("exporter: {image: x, network_mode: host}");
+        let text = advice(&stack, update("service", "shop_db"));
+        assert_eq!(commands(&text), ["overlayd rollout db sidecar"]);
+        let text =
+            advice(&stack, Change { action: "create".into(), ..update("service", "shop_db") });
+        assert_eq!(commands(&text), ["overlayd rollout db exporter sidecar"]);
+    }
+
+    #[test]
+    fn compose_starts_what_rollout_refuses() {
+        for setting in ["x-overlayd: {failover: true}", "post_start: [{command: [x]}]"] {
+            let stack = stack_with(&format!("api: {{image: x, {setting}}}"));
+            let text = advice(&stack, update("service", "shop_api"));
+            assert_eq!(commands(&text), ["docker compose up -d --no-deps api"], "{setting}");
+        }
+    }
+
+    #[test]
+    fn a_listed_job_gets_a_warning() {
+        let stack = stack_with("seed: {image: x, restart: 'no'}");
+        assert!(advice(&stack, update("service", "shop_seed")).ends_with("lists them: seed.\n"));
+        assert!(!advice(&stack, update("service", "shop_web")).contains("jobs"));
     }
 
     #[test]
