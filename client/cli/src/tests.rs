@@ -409,6 +409,7 @@ async fn a_cluster_below_level_6_is_refused_before_any_change() {
         for line in [
             "apply -f tests/apply/shop.yaml",
             "rm -f tests/apply/shop.yaml",
+            "up -f tests/apply/shop.yaml",
             "down -f tests/apply/shop.yaml",
             "service scale web=3",
             "stack rollback shop",

@@ -7,7 +7,7 @@ use api::client::Client;
 use backup_file::Backup;
 use deploy::{BackupScope, Output};
 
-use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::services::hosts::{SshArgs, manager_status, printer};
 use crate::terminal::output::Io;
 
 /// Arguments of `overlayd backup`.
@@ -32,7 +32,7 @@ pub(crate) async fn backup(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let scope = if args.with_releases {
-        require_manager(client, "backup --with-releases").await?;
+        manager_status(client, "backup --with-releases").await?;
         Some(BackupScope::Releases)
     } else {
         let is_manager = client.status().await?.node.is_some_and(|node| node.is_manager());

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use api::client::Client;
 use api::error::Failure;
+use api::types::Status;
 use codes::ErrorCode;
 use deploy::{Manager, Output, SshOptions, Stream, VolumeStatus};
 
@@ -56,6 +57,11 @@ impl StartEmptyArg {
 
 /// Requires a manager in a cluster of a supported protocol level.
 pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
+    require_supported_level(&manager_status(client, command).await?)
+}
+
+/// Requires a manager at any protocol level, for a command that only reads.
+pub(crate) async fn manager_status(client: &Client, command: &str) -> Result<Status, Failure> {
     let status = client.status().await?;
     if status.node.as_ref().is_some_and(|node| !node.is_manager()) {
         let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
@@ -65,7 +71,7 @@ pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<()
         };
         return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(hint));
     }
-    require_supported_level(&status)
+    Ok(status)
 }
 
 /// Writes lines to `io`, and calls `on_error` if that fails.

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use deploy::{MoveOptions, Operation, SshOptions, VolumeState, VolumeStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::hosts::{SshArgs, list_volumes, require_manager};
+use super::hosts::{SshArgs, list_volumes, manager_status, require_manager};
 use super::stack::flags::RunArgs;
 use super::stack::releases::replay;
 use crate::node_lookup::find;
@@ -61,7 +61,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         VolumeCommand::Ls { stack, format, ssh } => {
-            require_manager(client, "volume ls").await?;
+            manager_status(client, "volume ls").await?;
             let mut volumes = list_volumes(client, None, &ssh.into_options(client), io).await?;
             volumes.retain(|volume| {
                 stack.as_ref().is_none_or(|name| volume.stack.eq_ignore_ascii_case(name))

@@ -9,7 +9,7 @@ use api::types::{Run, RunOutcome};
 use deploy::{Output, ReleaseSummary};
 
 use super::lifecycle::project_name;
-use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::services::hosts::{SshArgs, manager_status, printer};
 use crate::terminal::output::{Io, ShowFormat, Table, list, span};
 
 /// Arguments of `overlayd stack history`.
@@ -29,7 +29,7 @@ pub(super) struct HistoryArgs {
 
 pub(super) async fn run(client: &Client, args: HistoryArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let project = project_name(&args.stack)?;
-    require_manager(client, "stack history").await?;
+    manager_status(client, "stack history").await?;
     let runs = client.project(&project).await?.history.unwrap_or_default().runs;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     if args.runs {
