@@ -1,3 +1,8 @@
 # Prints the latest `ctime` of the input's paths, in UTC and with nanoseconds.
+# An NFS client reports a file's cached attributes until it is opened.
 
-{ TZ=UTC0 xargs -0 stat -L -c %z -- 2>/dev/null || true; } | LC_ALL=C sort | tail -n 1
+# shellcheck disable=SC2016 # the inner shell expands them
+{ TZ=UTC0 xargs -0 sh -c 'for path; do
+    [ ! -f "$path" ] || true <"$path"
+done
+stat -L -c %z -- "$@"' sh 2>/dev/null || true; } | LC_ALL=C sort | tail -n 1

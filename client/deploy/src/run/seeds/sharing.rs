@@ -50,3 +50,23 @@ fn last_change(local: &Path, suffixes: &BTreeSet<String>) -> Option<SystemTime> 
 fn join(local: &Path, suffix: &str) -> String {
     format!("{}{suffix}", local.display())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io};
+
+    use super::*;
+
+    #[test]
+    fn a_deleted_file_is_dated_by_its_nearest_directory() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        fs::create_dir(directory.path().join("site"))?;
+        fs::write(directory.path().join("site/index"), "page")?;
+        for (suffix, expected) in
+            [("/site/index", "/site/index"), ("/site/old/index", "/site"), ("/old", "")]
+        {
+            assert_eq!(existing_prefix(directory.path(), suffix), expected);
+        }
+        Ok(())
+    }
+}
