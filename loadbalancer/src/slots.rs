@@ -24,7 +24,7 @@
 //! More slots move when an added backend needs the next class: 0.61 from 2 to 3 backends, 0.71 from
 //! 8 to 9, 0.77 from 32 to 33 (a random assignment moves 0.67, 0.89 and 0.97). Established flows
 //! always keep their backend. A moved slot affects only new flows, so it matters only with
-//! `client-ip` affinity. Such services use [`consistent`] instead, once every node supports it.
+//! `client-ip` affinity. Such services use [`consistent`] instead.
 
 pub mod consistent;
 

@@ -50,7 +50,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     let client = h1.run("shop_back", "client", &["sleep", "600"])?;
     h1.configure("fast_path", Some("on"))?;
     h1.switch_to(None)?;
-    // An encrypted network has no link to the host, but its endpoint must not postpone the fast path.
+    // An encrypted network has no link to the host.
     let _private = h2.run("secret", "private", &["sleep", "600"])?;
     h2.switch_to(None)?;
     let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;

@@ -49,17 +49,6 @@ pub struct ApplyRequest {
     pub dry_run: bool,
 }
 
-impl ApplyRequest {
-    /// Whether it has `allow_to` or `sources`.
-    pub fn has_lists(&self) -> bool {
-        self.networks.iter().any(|network| network.allow_to.is_some())
-            || self
-                .services
-                .iter()
-                .any(|service| service.allow_to.is_some() || service.has_sources())
-    }
-}
-
 /// The desired settings of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRequest {
