@@ -48,7 +48,7 @@ pub fn is_prober(state: &ClusterState, network: &Network, address: IpAddr, node:
 }
 
 /// The health of an address as the forwarding node reports it. `None` if this host's own probe
-/// decides: the path is direct, or that node runs a release that reports nothing.
+/// decides: the path is direct, or that node has no report.
 pub fn reported(
     state: &ClusterState,
     unreachable: &Unreachable,

@@ -18,7 +18,7 @@ pub(super) fn protocols() -> Vec<Vec<u8>> {
 pub(super) fn negotiated(connection: &Connection) -> Level {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let chosen = data.and_then(|data| data.protocol);
-    levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level::LOWEST)
+    levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level(1))
 }
 
 /// Whether the peer of a connection is below the level of the `cluster`.
@@ -34,8 +34,10 @@ pub(super) fn refuse(connection: &Connection, cluster: Level) {
     connection.close(OUTDATED, reason.as_bytes());
 }
 
+/// Includes the levels below [`Level::LOWEST`], only to refuse them. A failed handshake would not
+/// identify the member, so its container traffic would continue without any new restriction.
 fn levels() -> impl Iterator<Item = Level> {
-    (Level::LOWEST.0..=Level::CURRENT.0).rev().map(Level)
+    (1..=Level::CURRENT.0).rev().map(Level)
 }
 
 fn protocol(level: Level) -> Vec<u8> {
@@ -47,7 +49,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_supported_level_is_offered_with_the_highest_first() {
-        assert_eq!(protocols().join(&b' '), b"overlayd/7 overlayd/6");
+    fn the_highest_levels_are_offered_first_and_the_unsupported_ones_last() {
+        let offered = protocols().join(&b' ');
+        assert!(offered.starts_with(b"overlayd/7 overlayd/6 overlayd/5 "));
+        assert!(offered.ends_with(b" overlayd/1"));
     }
 }

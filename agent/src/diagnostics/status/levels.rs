@@ -50,8 +50,10 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
         );
         problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
-    // The handshake of such a member fails before it is identified, so only its facts show it.
-    let unsupported = state.members_below(Level::LOWEST).filter(|node| node.facts.is_some());
+    // This host may not have had a handshake with such a member.
+    let is_refused = |id| members.0.get(id).is_some_and(|member| member.outdated.is_some());
+    let unsupported = state.members_below(Level::LOWEST);
+    let unsupported = unsupported.filter(|node| node.facts.is_some() && !is_refused(&node.id));
     let unsupported = state.node_names(unsupported.map(|node| node.id));
     if !unsupported.is_empty() {
         let message = format!(
