@@ -86,7 +86,7 @@ impl<'a> Project<'a> {
         for engine in &project.engines {
             engine.has_network("shop_default")?;
         }
-        let rollout = format!("    overlayd rollout -f '{}' -p shop db first ", file.display());
+        let rollout = format!("    overlayd rollout -f '{}' -p shop app db first ", file.display());
         ensure!(project.printed.contains(&rollout), "{}", project.printed);
         project.shell(0, "docker compose -p shop up -d")?;
         Ok(project)

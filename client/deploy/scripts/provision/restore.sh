@@ -1,6 +1,6 @@
 # Puts the previous binary back, and restarts the agent. It does nothing if that binary is in place.
 #
-# The rename works on a full disk. The units and the manual follow if they can be written.
+# The rename works on a full disk. The units and the man pages follow if they can be written.
 # `--destdir` lets `install` replace the files of a package too.
 : "${binary?}" "${previous?}"
 

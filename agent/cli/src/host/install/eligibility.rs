@@ -12,8 +12,9 @@ const SCRIPT: &str = include_str!("../../../../../deploy/check-upgrade.sh");
 
 /// If it returns `false`, the reason and the remedy have been printed on stderr.
 pub(super) fn may_install(binary: &Path) -> anyhow::Result<bool> {
-    // The installation of 0.5.0 is itself the remedy.
-    if run(Command::new(binary).arg("--version"))?.starts_with(b"overlayd 0.5.") {
+    // The installation of 0.5.0 is itself the remedy, and no earlier binary needs level 6.
+    let version = run(Command::new(binary).arg("--version"))?;
+    if matches!(version.strip_prefix(b"overlayd 0."), Some([b'0'..=b'5', b'.', ..])) {
         return Ok(true);
     }
     let script = format!("{SCRIPT}\ncheck_upgrade \"$0\"");

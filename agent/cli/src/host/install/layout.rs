@@ -155,7 +155,13 @@ impl Layout {
         let docs = self.in_prefix(DOC_DIR);
         // The manual and the examples of the binary that is replaced may describe another version.
         if fs::canonicalize(binary)? != fs::canonicalize(self.binary())? {
-            removed(&docs, fs::remove_dir_all(&docs))?;
+            for directory in ["docs", "examples"].map(|name| docs.join(name)) {
+                removed(&directory, fs::remove_dir_all(&directory))?;
+            }
+            for name in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"] {
+                let page = docs.join(name);
+                removed(&page, fs::remove_file(&page))?;
+            }
         }
         for (name, text) in DOCS.iter().chain(EXAMPLES) {
             let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
