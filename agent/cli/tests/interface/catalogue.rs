@@ -145,6 +145,8 @@ fn every_code_is_used() {
     let errors = ErrorCode::ALL.iter().map(|code| format!("ErrorCode::{code:?}"));
     let problems = ProblemCode::ALL.iter().map(|code| format!("ProblemCode::{code:?}"));
     let mut unused: BTreeSet<String> = errors.chain(problems).collect();
+    // Only an agent of 0.5.0 reports it.
+    unused.remove("ProblemCode::ForwardingInherited");
     for source in product_crates() {
         source.scan(|tokens| {
             if let [name @ ("ErrorCode" | "ProblemCode"), ":", ":", variant, ..] = tokens {
