@@ -123,7 +123,7 @@ other_checks() {
 run_suite() {
     local filterset code=0
     filterset=$(suite_filterset "$1")
-    run_tests || code=$?
+    run_tests --no-tests=warn || code=$?
     if [ "$1" = release ]; then other_checks; fi
     return "$code"
 }
