@@ -111,7 +111,7 @@ pub enum DialError {
         /// The underlying error.
         source: quinn::ConnectError,
     },
-    /// The peer does not use overlayd's protocol, or offers none of this build's levels.
+    /// The peer does not use overlayd's protocol.
     #[error("the service at {address} is not overlayd")]
     NotOverlayd {
         /// The peer's address.

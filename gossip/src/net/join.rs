@@ -29,10 +29,12 @@ use types::{ClusterId, NodeId};
 use super::clock::unix_ms;
 use super::frame::{self, FrameError};
 use super::hello::{self, DONE, DialError, DialOutcome, Hello};
+use super::levels;
 use super::link::{self, Purpose};
 use super::socket::Socket;
 use crate::body::Role;
 use crate::keys::PublicKey;
+use crate::level::Level;
 use crate::node::JoinBundle;
 use crate::trust::{
     AdmissionChainError, Applicant, ApprovalRefusal, Challenge, Commitment, CommittedJoiner,
@@ -132,7 +134,9 @@ impl JoinError {
             Self::Peer(DialError::NotOverlayd { .. }) => ErrorCode::NotOverlayd,
             Self::Peer(DialError::NotInCluster { .. }) => ErrorCode::PeerNotInCluster,
             Self::Peer(DialError::Rejected { .. }) => ErrorCode::PeerBusy,
-            Self::Peer(DialError::Outdated { .. }) => ErrorCode::UpgradeRequired,
+            Self::Peer(DialError::Outdated { .. } | DialError::PeerOutdated { .. }) => {
+                ErrorCode::UpgradeRequired
+            }
             Self::Peer(_) => ErrorCode::PeerUnreachable,
             Self::OtherCluster { .. } | Self::Offer(OfferError::OtherCluster { .. }) => {
                 ErrorCode::WrongCluster
@@ -191,9 +195,7 @@ impl JoinError {
             ErrorCode::PeerUnreachable => {
                 "check that overlayd is running on the peer, and that its UDP port (7947) is open between the hosts"
             }
-            ErrorCode::NotOverlayd => {
-                "check that the address has overlayd's gossip port (7947), and that both hosts run the same version"
-            }
+            ErrorCode::NotOverlayd => "check that the address has overlayd's gossip port (7947)",
             ErrorCode::PeerNotInCluster => "run overlayd init or overlayd join on the peer first",
             ErrorCode::WrongCluster => {
                 "run overlayd token create on a manager of the peer's cluster, and use that token"
@@ -207,6 +209,9 @@ impl JoinError {
             ErrorCode::Removed => "run overlayd node leave first, to discard the old identity",
             ErrorCode::Rejected | ErrorCode::ApprovalTimedOut | ErrorCode::ApprovalRefused => {
                 "run overlayd join again, then overlayd node approve CODE on a manager"
+            }
+            ErrorCode::UpgradeRequired if !self.is_final() => {
+                "upgrade overlayd on the peer, or join through another member"
             }
             ErrorCode::UpgradeRequired => "upgrade overlayd on this host, then join again",
             ErrorCode::NoManager => "join through a manager, or wait until one is reachable",
@@ -260,6 +265,10 @@ pub async fn join(
     let DialOutcome::Peer(connection, member, _) = dialled else {
         return Err(JoinError::OutOfTurn);
     };
+    if levels::is_outdated(&connection, Level::LOWEST) {
+        connection.close(DONE, b"");
+        return Err(JoinError::Peer(DialError::PeerOutdated { address: peer }));
+    }
     let cluster = member.verified.cluster;
     report(
         &progress,

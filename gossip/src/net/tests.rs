@@ -15,6 +15,7 @@ use types::{ClusterId, NodeId};
 
 use super::frame::{self, FrameError};
 use super::hello::{self, DIAL, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};
+use super::join::{JoinHello, JoinMethod, join};
 use super::link::{self, Purpose};
 use super::rpc::{self, Request, Response, RpcError, SpaceRequest};
 use super::tls::TlsConfig;
@@ -90,8 +91,8 @@ async fn still_lets_in(member: &Member) {
     let body = token.body(Role::Worker, u64::MAX, None);
     member.handle.write(vec![body.draft()]).await.expect("a good disk");
     let socket = bind(&identity());
-    let (how, hello) = (super::JoinMethod::Token(token), super::JoinHello { name: "good".into() });
-    let joined = super::join(&socket, member.at, how, hello, mpsc::channel(8).0).await;
+    let (how, hello) = (JoinMethod::Token(token), JoinHello { name: "good".into() });
+    let joined = join(&socket, member.at, how, hello, mpsc::channel(8).0).await;
     joined.expect("a good token");
 }
 
@@ -445,6 +446,32 @@ async fn another_protocol_is_distinguished_from_a_timeout() {
     });
     let reply = hello::dial(&bind(&own), at, &Hello::Guest, DIAL).await.err();
     assert!(matches!(reply, Some(DialError::NotOverlayd { .. })), "{reply:?}");
+}
+
+/// Its admission would use up a token, for a cluster whose members this node then refuses.
+#[tokio::test]
+async fn a_node_does_not_join_through_a_peer_below_the_lowest_level() {
+    let (a, old) = (member().await, identity());
+    let admitted = a.handle.admit(old.key.public(), Role::Worker, AdmissionMethod::Approval).await;
+    let admission_chain = admitted.expect("a manager").admission_chain;
+    let own = MemberHello { admission_chain, seal: old.seal.public(), session: [0; 8] };
+    let tls = TlsConfig::with_protocols(&old.key, vec![b"overlayd/5".to_vec()]).server;
+    let server = quinn::Endpoint::server(tls, ([127, 0, 0, 1], 0).into()).expect("loopback");
+    let at = server.local_addr().expect("bound");
+    let is_asked_to_admit = async {
+        let connection = server.accept().await.expect("open").await.expect("a handshake");
+        let (_, mut reply) = hello::listen(&connection, a.handle.cluster()).await.expect("a hello");
+        hello::answer(&mut reply, &HelloReply::Member(own)).await.expect("open");
+        connection.accept_bi().await.is_ok()
+    };
+    let (socket, hello) = (bind(&identity()), JoinHello { name: "new".into() });
+    let (progress, _steps) = mpsc::channel(8);
+    let joining = join(&socket, at, JoinMethod::Approval, hello, progress);
+    let (joined, is_asked_to_admit) = tokio::join!(joining, is_asked_to_admit);
+    assert!(!is_asked_to_admit);
+    let error = joined.expect_err("a refusal");
+    assert_eq!(error.code(), codes::ErrorCode::UpgradeRequired);
+    assert!(error.hint().is_some_and(|hint| hint.contains("on the peer")) && !error.is_final());
 }
 
 const SOON: Duration = Duration::from_secs(25);
