@@ -211,7 +211,7 @@ impl JoinError {
                 "run overlayd join again, then overlayd node approve CODE on a manager"
             }
             ErrorCode::UpgradeRequired if !self.is_final() => {
-                "upgrade overlayd on the peer, or join through another member"
+                "upgrade every host to 0.5.0, then run overlayd cluster raise-level on a manager"
             }
             ErrorCode::UpgradeRequired => "upgrade overlayd on this host, then join again",
             ErrorCode::NoManager => "join through a manager, or wait until one is reachable",

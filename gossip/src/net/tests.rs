@@ -471,7 +471,7 @@ async fn a_node_does_not_join_through_a_peer_below_the_lowest_level() {
     assert!(!is_asked_to_admit);
     let error = joined.expect_err("a refusal");
     assert_eq!(error.code(), codes::ErrorCode::UpgradeRequired);
-    assert!(error.hint().is_some_and(|hint| hint.contains("on the peer")) && !error.is_final());
+    assert!(error.hint().is_some_and(|hint| hint.contains("every host")) && !error.is_final());
 }
 
 const SOON: Duration = Duration::from_secs(25);
