@@ -521,6 +521,8 @@ async fn the_first_holder_keeps_its_name_when_its_record_gets_a_later_timestamp(
     let manager = Member::first().await;
     let joined = &manager.joined;
     tokio::spawn(name_conflicts::run(joined.clone()));
+    // Once it has a peer, the task would wait for a comparison, and could miss the first holder.
+    tokio::task::yield_now().await;
     let worker = manager.admit(1, Role::Worker).await;
     manager.applied(&shop("203.0.113.0/24", &[])).await;
     worker.sees(|state| !state.networks.is_empty()).await;
