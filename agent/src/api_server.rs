@@ -209,9 +209,12 @@ fn of_networks(api: &mut Api) {
     });
     api.on(routes::isolate, |agent, (name, request)| async move {
         let joined = agent.joined()?;
-        let isolate = |settings: &mut gossip::NetworkSettings| match request.undo {
-            true => requests::isolation::undo(settings),
-            false => requests::isolation::isolate(settings, joined.id),
+        let isolate = |settings: &mut gossip::NetworkSettings| {
+            if request.undo {
+                requests::isolation::undo(settings)
+            } else {
+                requests::isolation::isolate(settings, joined.id)
+            }
         };
         policies::set(&joined, &name, isolate).await
     });

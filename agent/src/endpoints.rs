@@ -265,9 +265,10 @@ async fn attach_pinned(
 }
 
 fn require_alive(process: Option<Process>) -> Result<(), Failure> {
-    match process.is_none_or(|process| process.is_alive()) {
-        true => Ok(()),
-        false => Err(Failure::not_found(ErrorCode::NoProcess, "the process has exited")),
+    if process.is_none_or(|process| process.is_alive()) {
+        Ok(())
+    } else {
+        Err(Failure::not_found(ErrorCode::NoProcess, "the process has exited"))
     }
 }
 

@@ -81,9 +81,10 @@ async fn answer(
             }
         )*};
     }
-    let of_manager = |what| match joined.state().is_manager(from) {
-        true => Ok(joined),
-        false => {
+    let of_manager = |what| {
+        if joined.state().is_manager(from) {
+            Ok(joined)
+        } else {
             Err(Failure::forbidden(ErrorCode::NotAManager, format!("only managers may {what}")))
         }
     };

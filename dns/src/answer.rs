@@ -159,10 +159,8 @@ fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<
     if ports.is_empty() {
         return None;
     }
-    let domain = match below.is_qualified {
-        true => format!("{}.{DOMAIN}", zone.name),
-        false => zone.name.clone(),
-    };
+    let domain =
+        if below.is_qualified { format!("{}.{DOMAIN}", zone.name) } else { zone.name.clone() };
     let targets: Vec<(Name, u16)> = served
         .targets
         .iter()

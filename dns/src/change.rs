@@ -94,9 +94,10 @@ impl ZonesChange {
             put(&mut zone.services, change.services);
             put(&mut zone.scopes, change.scopes);
             for (name, is_added) in change.scoped_names {
-                match is_added {
-                    true => zone.scoped_names.insert(name),
-                    false => zone.scoped_names.remove(&name),
+                if is_added {
+                    zone.scoped_names.insert(name)
+                } else {
+                    zone.scoped_names.remove(&name)
                 };
             }
         }

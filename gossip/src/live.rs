@@ -96,9 +96,10 @@ impl LiveSet {
             Some(hash) => self.entries.insert(key, hash),
             None => self.entries.remove(&key),
         };
-        match content.is_some() || self.bucket(index).next().is_some() {
-            true => self.buckets.insert(index, Arc::default()),
-            false => self.buckets.remove(&index),
+        if content.is_some() || self.bucket(index).next().is_some() {
+            self.buckets.insert(index, Arc::default())
+        } else {
+            self.buckets.remove(&index)
         };
         self.root = OnceLock::new();
     }

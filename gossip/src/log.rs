@@ -217,9 +217,10 @@ impl Log {
     /// that head and could not prove a later one.
     pub(crate) fn matches(&self, head: &Record) -> bool {
         let compare = || self.live_set_at(head.at()).root() == head.live_root();
-        match self.complete_head() == Some(head) {
-            true => *self.matches_complete.get_or_init(compare),
-            false => compare(),
+        if self.complete_head() == Some(head) {
+            *self.matches_complete.get_or_init(compare)
+        } else {
+            compare()
         }
     }
 
@@ -358,9 +359,10 @@ impl Log {
             self.size -= before;
             self.dead += before;
         }
-        match is_current && record.is_lasting() {
-            true => self.size += &record,
-            false => self.dead += &record,
+        if is_current && record.is_lasting() {
+            self.size += &record
+        } else {
+            self.dead += &record
         }
         if self.head.as_ref().is_none_or(|head| order(head, &record).is_lt()) {
             self.head = Some(record.clone());
@@ -466,9 +468,10 @@ impl Log {
         self.chains.edit(key.clone(), |chain| drop(chain.remove(at)));
         self.matches_complete.take();
         let chain = self.chains.get(&key);
-        match at == chain.len() && record.is_lasting() {
-            true => self.size -= record,
-            false => self.dead -= record,
+        if at == chain.len() && record.is_lasting() {
+            self.size -= record
+        } else {
+            self.dead -= record
         }
         match chain.last().cloned() {
             Some(last) => {

@@ -25,9 +25,10 @@ impl PackedKey {
 
     /// [`Record::record_key`], packed.
     pub(crate) fn of(record: &Record) -> Self {
-        match record.is_authority() {
-            true => Self::from(&record.record_key()),
-            false => Self::new(record.kind, record.key()),
+        if record.is_authority() {
+            Self::from(&record.record_key())
+        } else {
+            Self::new(record.kind, record.key())
         }
     }
 

@@ -174,9 +174,10 @@ impl Store {
 
     fn take(&mut self, record: Record, insert: fn(&mut Log, Record) -> Placement) -> InsertOutcome {
         if self.key_of(record.origin).is_none() {
-            return match self.waiting.push(&record) {
-                true => InsertOutcome::Waiting,
-                false => self.refuse(&record, Rejection::WaitingFull),
+            return if self.waiting.push(&record) {
+                InsertOutcome::Waiting
+            } else {
+                self.refuse(&record, Rejection::WaitingFull)
             };
         }
         match self.place(&record, insert) {

@@ -262,15 +262,17 @@ impl Scope {
             |one: &&AllowRule| source(one).is_none_or(|from| self.sources.contains(&from));
         NetworkIntent {
             endpoints: self.endpoints(&network.endpoints),
-            remotes: match self.keeps_all_remotes(vni) {
-                true => network.remotes.clone(),
-                false => only(&network.remotes, macs()),
+            remotes: if self.keeps_all_remotes(vni) {
+                network.remotes.clone()
+            } else {
+                only(&network.remotes, macs())
             },
             // A multicast network keeps all routers, because its flood list has their VTEPs and two
             // routers may share a VTEP.
-            routers: match network.multicast || self.keeps_all_remotes(vni) {
-                true => network.routers.clone(),
-                false => only(&network.routers, macs()),
+            routers: if network.multicast || self.keeps_all_remotes(vni) {
+                network.routers.clone()
+            } else {
+                only(&network.routers, macs())
             },
             policies: network.policies.as_ref().map(|policies| Policies {
                 isolated: only(&policies.isolated, macs()),

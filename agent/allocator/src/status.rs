@@ -36,11 +36,10 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
         ranges.iter().fold(0, |sum: u128, (a, b)| sum.saturating_add((b - a).saturating_add(1)));
     let used = used.iter().filter(|index| space.owner(**index) == Some(node)).count() as u64;
     let is_for_services = space.subnet.is_some() && owned == u128::from(used);
-    let until = match is_for_services {
-        true => {
-            "the virtual addresses that it allocated are reclaimed when their services are removed"
-        }
-        false => pending,
+    let until = if is_for_services {
+        "the virtual addresses that it allocated are reclaimed when their services are removed"
+    } else {
+        pending
     };
     Share {
         node: state.node_name(node),

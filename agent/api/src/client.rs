@@ -186,11 +186,10 @@ impl Client {
     ) -> Result<(String, Response<Incoming>), ClientError> {
         let request = format!("{} {}", raw.0, raw.1);
         let response = self.send(raw, &[]).await?;
-        match response.status().is_success() {
-            true => Ok((request, response)),
-            false => {
-                Err(ClientError::Refused(RawResponse::read(request, response).await?.parse()?))
-            }
+        if response.status().is_success() {
+            Ok((request, response))
+        } else {
+            Err(ClientError::Refused(RawResponse::read(request, response).await?.parse()?))
         }
     }
 
@@ -281,9 +280,12 @@ fn broken(source: hyper::Error) -> ClientError {
 /// Replaces the `{parameters}` of a path with `segments`, in order.
 pub(crate) fn fill(pattern: &str, segments: &[&str]) -> String {
     let mut segments = segments.iter();
-    let filled = pattern.split('/').map(|part| match part.starts_with('{') {
-        true => segment(segments.next().expect("a route's parameters match its path")),
-        false => part.to_owned(),
+    let filled = pattern.split('/').map(|part| {
+        if part.starts_with('{') {
+            segment(segments.next().expect("a route's parameters match its path"))
+        } else {
+            part.to_owned()
+        }
     });
     filled.collect::<Vec<_>>().join("/")
 }

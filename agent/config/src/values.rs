@@ -74,12 +74,13 @@ impl FromStr for Advertise {
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let places = text.split(',').map(|place| place.trim().parse());
         let places: Vec<AdvertisedPlace> = places.collect::<Result<_, _>>()?;
-        match places.len() > 1 + NodeFacts::MAX_OTHERS {
-            true => Err(ParseValueError {
+        if places.len() > 1 + NodeFacts::MAX_OTHERS {
+            Err(ParseValueError {
                 text: text.to_owned(),
                 expected: "a list of at most four addresses or interfaces",
-            }),
-            false => Ok(Self(places)),
+            })
+        } else {
+            Ok(Self(places))
         }
     }
 }

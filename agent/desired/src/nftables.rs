@@ -190,11 +190,10 @@ impl SandboxTables {
                 continue;
             };
             let make = || of_sandbox(inputs, to, &self.elements);
-            let tables = match to.interfaces.is_empty() {
-                true => {
-                    self.tables_by_networks.entry(to.networks.clone()).or_insert_with(make).clone()
-                }
-                false => make(),
+            let tables = if to.interfaces.is_empty() {
+                self.tables_by_networks.entry(to.networks.clone()).or_insert_with(make).clone()
+            } else {
+                make()
             };
             self.tables.insert(ns, tables);
         }

@@ -73,11 +73,10 @@ fn allow(
         return;
     }
     for client in clients {
-        match ports.is_empty() {
-            true => _ = allowed.insert(AllowRule::Host(group, client)),
-            false => {
-                allowed.extend(ports.iter().map(|port| AllowRule::Port(group, client, *port)));
-            }
+        if ports.is_empty() {
+            _ = allowed.insert(AllowRule::Host(group, client))
+        } else {
+            allowed.extend(ports.iter().map(|port| AllowRule::Port(group, client, *port)));
         }
     }
 }

@@ -77,9 +77,12 @@ impl PolicyRouting {
 
     fn add(&mut self, sandbox: &str, on: &[SandboxEndpoint<'_>]) {
         let foreign = on.iter().find_map(|at| at.foreign);
-        let is_needed = |at: &SandboxEndpoint<'_>| match at.place.default_route {
-            true => at.meshed && (on.len() > 1 || foreign.is_some() || at.serves_beside_unknown),
-            false => at.has_outside(),
+        let is_needed = |at: &SandboxEndpoint<'_>| {
+            if at.place.default_route {
+                at.meshed && (on.len() > 1 || foreign.is_some() || at.serves_beside_unknown)
+            } else {
+                at.has_outside()
+            }
         };
         if !on.iter().any(is_needed) {
             return;

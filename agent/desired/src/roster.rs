@@ -146,10 +146,12 @@ impl Roster {
         let routing = PolicyRouting::new(local, &some);
         for (Site { network, need, .. }, endpoints) in &some {
             let left_out = &mut roster.left_out;
-            let placements = match network.body.is_physical() {
-                _ if *need == Need::default() => Placements::default(),
-                true => physical::place_endpoints(inputs, network, endpoints, &routing, left_out),
-                false => placement::place_endpoints(inputs, network, endpoints, &routing, left_out),
+            let placements = if *need == Need::default() {
+                Placements::default()
+            } else if network.body.is_physical() {
+                physical::place_endpoints(inputs, network, endpoints, &routing, left_out)
+            } else {
+                placement::place_endpoints(inputs, network, endpoints, &routing, left_out)
             };
             roster
                 .networks

@@ -43,9 +43,10 @@ impl ExitLog {
         match event {
             Event::Start => *run = Run::default(),
             Event::Kill(signal) => {
-                let until = match RELOAD_SIGNALS.contains(&signal) {
-                    true => unix_s.saturating_add(RELOAD_WINDOW_S),
-                    false => i64::MAX,
+                let until = if RELOAD_SIGNALS.contains(&signal) {
+                    unix_s.saturating_add(RELOAD_WINDOW_S)
+                } else {
+                    i64::MAX
                 };
                 run.signalled_until_unix_s = run.signalled_until_unix_s.max(Some(until));
             }

@@ -76,9 +76,10 @@ impl Inventory<'_> {
 
     /// Whether this agent has created a container that nothing needs, as from outdated records.
     pub fn is_leftover(&self, container: &Container) -> bool {
-        let is_unused = match container.is_standby() {
-            true => !container.runs(),
-            false => container.status == Status::Created && !container.is_parked(),
+        let is_unused = if container.is_standby() {
+            !container.runs()
+        } else {
+            container.status == Status::Created && !container.is_parked()
         };
         let is_complete = |record| has_completed(self.state, record, container.short_id());
         container.predecessors().next().is_some()
@@ -93,9 +94,12 @@ impl Inventory<'_> {
         if record.replicas == 0 {
             return None;
         }
-        let is_listed = |id: &str| match container.is_standby() {
-            true => record.lists_standby(self.node, id),
-            false => record.lists_replica(self.node, id),
+        let is_listed = |id: &str| {
+            if container.is_standby() {
+                record.lists_standby(self.node, id)
+            } else {
+                record.lists_replica(self.node, id)
+            }
         };
         container.known_ids().find(|id| is_listed(id) && !has_completed(self.state, record, id))
     }

@@ -159,9 +159,10 @@ impl StandbyTimers {
             return false;
         };
         self.short.observe(census.missing() > 0, now);
-        let needed = match census.settings.updating && !self.short.has_reached(UPDATE, now) {
-            true => census.missing_with_hosts(),
-            false => census.missing(),
+        let needed = if census.settings.updating && !self.short.has_reached(UPDATE, now) {
+            census.missing_with_hosts()
+        } else {
+            census.missing()
         };
         self.needed.observe(needed > 0, now);
         self.first.observe(ahead < needed, now);

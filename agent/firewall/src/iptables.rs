@@ -53,10 +53,7 @@ pub(crate) fn rule(words: &[String], text: &str) -> Rule {
             "-o" => rule.matches.push(Match::Out(links(&value(), negated))),
             "-p" => {
                 let protocol = value();
-                rule.matches.push(match negated {
-                    true => Match::Other,
-                    false => Match::Protocol(protocol),
-                });
+                rule.matches.push(if negated { Match::Other } else { Match::Protocol(protocol) });
             }
             "--ctstate" | "--state" => {
                 let states: BTreeSet<_> =

@@ -113,13 +113,14 @@ pub async fn reconcile(
     if steps > 0 {
         tables = commands::tables().await.unwrap_or(tables);
     }
-    let blocked = match ours.uplinks.is_empty() {
-        true => Vec::new(),
-        false => blocked_in(
+    let blocked = if ours.uplinks.is_empty() {
+        Vec::new()
+    } else {
+        blocked_in(
             &tables,
             &ours.uplinks,
             &overlay::kernel::current_netns::default_link().unwrap_or_default(),
-        ),
+        )
     };
     FirewallStatus { checked: ours.clone(), blocked, bypassed: bypassed_in(&tables, held), failed }
 }
@@ -128,9 +129,10 @@ pub async fn reconcile(
 /// messages.
 async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
     let file = run_dir.join(FIREWALLD_FILE);
-    let ufw_added = match plan::may_be_in_ufw(&tables, ours) {
-        true => commands::ufw_added().await,
-        false => String::new(),
+    let ufw_added = if plan::may_be_in_ufw(&tables, ours) {
+        commands::ufw_added().await
+    } else {
+        String::new()
     };
     let seen = FirewallState { tables, ufw_added, placed: commands::lines(&file) };
     let steps = plan::plan(&seen, ours);
@@ -226,9 +228,10 @@ fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<BypassedRule>
                 let named = held.iter().filter(|port| restricts_port(rule, port));
                 found.extend(named.map(|port| BypassedRule {
                     table: table.to_string(),
-                    rule: match rule.text.starts_with("-A") {
-                        true => rule.text.clone(),
-                        false => format!("{chain} {}", rule.text),
+                    rule: if rule.text.starts_with("-A") {
+                        rule.text.clone()
+                    } else {
+                        format!("{chain} {}", rule.text)
                     },
                     port: *port,
                 }));

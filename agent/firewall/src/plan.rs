@@ -90,11 +90,12 @@ pub(crate) fn advice(table: &Table, chain: &str) -> String {
     if is_firewalld(table) {
         // Unlike `--add-interface`, this also works for an interface that is in another zone.
         let zone = "firewall-cmd --zone=trusted --change-interface=NAME, for each interface ov-*";
-        return match firewalld::has_strict_forward_ports(table) {
-            true => format!(
+        return if firewalld::has_strict_forward_ports(table) {
+            format!(
                 "set StrictForwardPorts=no in /etc/firewalld/firewalld.conf and run firewall-cmd --reload; for outbound traffic, {zone}"
-            ),
-            false => zone.into(),
+            )
+        } else {
+            zone.into()
         };
     }
     if is_ufw(table) {

@@ -158,9 +158,12 @@ fn object(json: &Value) -> Map<String, Value> {
 
 /// Percent-encodes a part of a URL.
 fn escape(part: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
     part.bytes().map(encode).collect()
 }

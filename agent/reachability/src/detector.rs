@@ -253,9 +253,10 @@ impl FailureDetector {
             Some(status) => self.statuses.insert(tunnel, status),
             None => self.statuses.remove(&tunnel),
         };
-        match outcome.is_active {
-            true => self.active.insert(tunnel),
-            false => self.active.remove(&tunnel),
+        if outcome.is_active {
+            self.active.insert(tunnel)
+        } else {
+            self.active.remove(&tunnel)
         };
         set_member(&mut self.avoided, tunnel, outcome.is_avoided);
         set_member(&mut self.pending, tunnel, outcome.is_pending);

@@ -86,14 +86,13 @@ impl MtuSchedule {
         let Some(path) = self.paths.get_mut(&peer).filter(|path| path.due.is_none()) else {
             return;
         };
-        let (delay, failures) = match has_result {
-            true => (interval, 0),
+        let (delay, failures) = if has_result {
+            (interval, 0)
+        } else {
             // Retry quickly: a new member's address is unknown only briefly, and its endpoints may
             // start soon.
-            false => {
-                let backoff = Backoff { first: FIRST_RETRY, max: interval };
-                (backoff.delay(path.failures), path.failures.saturating_add(1))
-            }
+            let backoff = Backoff { first: FIRST_RETRY, max: interval };
+            (backoff.delay(path.failures), path.failures.saturating_add(1))
         };
         *path = Path { due: Some(now + delay), last: now, failures };
         self.queue.insert((now + delay, peer));

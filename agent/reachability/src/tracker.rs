@@ -319,9 +319,12 @@ impl Tracker {
             let tunnels = Tunnel::all_to(peer).into_iter();
             let mut tunnels = tunnels.filter(|tunnel| self.tunnels.contains_key(tunnel));
             let has_failed = tunnels.clone().any(|tunnel| report.is_down(tunnel));
-            let is_silent = |tunnel: Tunnel| match report.tunnels.contains_key(&tunnel) {
-                true => report.is_down(tunnel),
-                false => avoided.contains(&tunnel),
+            let is_silent = |tunnel: Tunnel| {
+                if report.tunnels.contains_key(&tunnel) {
+                    report.is_down(tunnel)
+                } else {
+                    avoided.contains(&tunnel)
+                }
             };
             (swim == MemberState::Down || has_failed || self.lost.contains(&peer))
                 && tunnels.all(is_silent)

@@ -56,9 +56,10 @@ impl<'a> Advice<'a> {
 
     /// The command that removes the project's services and networks.
     pub fn remove_command(self) -> String {
-        match self.is_deployed() {
-            true => format!("overlayd stack rm {}", self.project),
-            false => format!("overlayd rm -p {}", self.project),
+        if self.is_deployed() {
+            format!("overlayd stack rm {}", self.project)
+        } else {
+            format!("overlayd rm -p {}", self.project)
         }
     }
 

@@ -135,9 +135,10 @@ pub fn find<'a>(
     let found = matching(state, local, text);
     let first = one_container(state, &found, text)?;
     let sandbox = |endpoint: &Endpoint| places.get(&endpoint.body.id).map(|place| &place.sandbox);
-    match found.iter().all(|endpoint| sandbox(endpoint) == sandbox(first)) {
-        true => Ok(first),
-        false => Err(ambiguous(state, &found, text)),
+    if found.iter().all(|endpoint| sandbox(endpoint) == sandbox(first)) {
+        Ok(first)
+    } else {
+        Err(ambiguous(state, &found, text))
     }
 }
 
@@ -174,9 +175,10 @@ pub fn one_container<'a>(
         Failure::not_found(ErrorCode::UnknownEndpoint, format!("no endpoint {text}"))
             .hint("overlayd endpoint ls")
     })?;
-    match found.iter().all(|endpoint| containers::key(endpoint) == containers::key(first)) {
-        true => Ok(first),
-        false => Err(ambiguous(state, found, text)),
+    if found.iter().all(|endpoint| containers::key(endpoint) == containers::key(first)) {
+        Ok(first)
+    } else {
+        Err(ambiguous(state, found, text))
     }
 }
 

@@ -339,9 +339,10 @@ impl<'a> Planner<'a> {
         let project = self.project;
         let advice = Advice::new(self.state, project);
         // Most commands that act on a deployed project lack the flag.
-        let prune = match advice.is_deployed() {
-            true => format!("`{} --prune`", advice.update_command()),
-            false => "--prune".to_owned(),
+        let prune = if advice.is_deployed() {
+            format!("`{} --prune`", advice.update_command())
+        } else {
+            "--prune".to_owned()
         };
         self.plan.notices.push(format!(
             "{subject} {is} no longer defined in project {project}; {prune} removes {pronoun}"

@@ -70,21 +70,21 @@ fn host_name(text: &str) -> Result<String, String> {
     let is_fit = |c: char| c.is_ascii_alphanumeric() || ['-', '.', '_'].contains(&c);
     let fits = (1..=64).contains(&text.len()) && text.chars().all(is_fit);
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match fits && starts {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if fits && starts {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "{text:?} is not a valid host name: use up to 64 letters, digits, '-', '_' and '.', starting with a letter or digit"
-        )),
+        ))
     }
 }
 
 /// Validates a single token of a whitespace-separated file.
 fn word(text: &str) -> Result<String, String> {
-    match !text.is_empty() && text.len() <= 255 && text.chars().all(|c| c.is_ascii_graphic()) {
-        true => Ok(text.to_owned()),
-        false => {
-            Err(format!("{text:?} must be 1 to 255 printable ASCII characters without spaces"))
-        }
+    if !text.is_empty() && text.len() <= 255 && text.chars().all(|c| c.is_ascii_graphic()) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("{text:?} must be 1 to 255 printable ASCII characters without spaces"))
     }
 }
 

@@ -230,13 +230,12 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
     if id == joined.id {
         let others = state.managers().map(|node| node.id).filter(|other| *other != id);
         let others = state.node_names(others);
-        return Err(match others.is_empty() {
-            true => {
-                Failure::conflict(ErrorCode::LastManager, format!("{name} is the only manager"))
-                    .hint("promote another node first: overlayd node promote NODE")
-            }
-            false => Failure::conflict(ErrorCode::NotDemoted, "this node cannot demote itself")
-                .hint(format!("run it on another manager: {}", others.join(", "))),
+        return Err(if others.is_empty() {
+            Failure::conflict(ErrorCode::LastManager, format!("{name} is the only manager"))
+                .hint("promote another node first: overlayd node promote NODE")
+        } else {
+            Failure::conflict(ErrorCode::NotDemoted, "this node cannot demote itself")
+                .hint(format!("run it on another manager: {}", others.join(", ")))
         });
     }
     let state = joined.gossip.demote(id).await.map_err(|error| not_written(&error))?;

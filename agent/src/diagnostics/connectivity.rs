@@ -171,9 +171,10 @@ async fn probe_all(
     paths: &[Path],
 ) -> Vec<Probed> {
     let asked = by_source(paths.iter().copied()).into_iter().map(|(host, others)| async move {
-        let found = match host == joined.id {
-            true => probe_peers(joined, network, &others).await,
-            false => TRY.ask(joined, host, &(network, others.clone())).await,
+        let found = if host == joined.id {
+            probe_peers(joined, network, &others).await
+        } else {
+            TRY.ask(joined, host, &(network, others.clone())).await
         };
         (host, found.map(|found| others.into_iter().zip(found).collect::<BTreeMap<_, _>>()))
     });

@@ -193,9 +193,10 @@ async fn probe(joined: &Joined, path: &Path, first_port: Option<u16>) -> Fact<Ve
         targets: path.targets(),
         first_port,
     };
-    match query.targets.is_empty() {
-        true => Ok(Vec::new()),
-        false => ask(joined, path.prober, CONNECT, &query, connect(joined, &query)).await,
+    if query.targets.is_empty() {
+        Ok(Vec::new())
+    } else {
+        ask(joined, path.prober, CONNECT, &query, connect(joined, &query)).await
     }
 }
 

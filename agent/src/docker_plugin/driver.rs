@@ -298,16 +298,13 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     // network's namespace and all its links.
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     let here = agent.local_node(&joined, &state);
-    let made = match network.body.is_physical() {
-        true => {
-            let there = desired::physical(&state, network, &here)
-                .map_err(|reason| Failure::conflict(ErrorCode::NoParent, reason))?;
-            agent.dataplane.kernel.make_engine_link(&there, mac).await
-        }
-        false => {
-            let mtu = desired::mtu(&state, network, &here);
-            agent.dataplane.kernel.make_engine_pair(network.body.vni, mac, mtu).await
-        }
+    let made = if network.body.is_physical() {
+        let there = desired::physical(&state, network, &here)
+            .map_err(|reason| Failure::conflict(ErrorCode::NoParent, reason))?;
+        agent.dataplane.kernel.make_engine_link(&there, mac).await
+    } else {
+        let mtu = desired::mtu(&state, network, &here);
+        agent.dataplane.kernel.make_engine_pair(network.body.vni, mac, mtu).await
     };
     let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
     let probed = endpoints::probed_networks(agent);

@@ -20,9 +20,10 @@ use crate::state::Agent;
 pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
-    let (meant, claims): (Vec<_>, _) = match own {
-        true => (own_endpoints(&state, joined.id).collect(), own_claim_states(&state, joined.id)),
-        false => (state.endpoints.values().collect(), claim_states(&state)),
+    let (meant, claims): (Vec<_>, _) = if own {
+        (own_endpoints(&state, joined.id).collect(), own_claim_states(&state, joined.id))
+    } else {
+        (state.endpoints.values().collect(), claim_states(&state))
     };
     let shown = |endpoint: &gossip::Endpoint| {
         let claim_state = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);

@@ -91,9 +91,10 @@ async fn wait_for_keeper(
     let mut pass_progressed = agent.dataplane.progress();
     let has_progressed = || {
         let (intent, status) = (&agent.keeper.intent, agent.keeper.status.borrow().clone());
-        match intent.borrow().as_deref().is_some_and(&is_asked) {
-            true => status.connected && !has_failed(&status),
-            false => pass_progressed(),
+        if intent.borrow().as_deref().is_some_and(&is_asked) {
+            status.connected && !has_failed(&status)
+        } else {
+            pass_progressed()
         }
     };
     let done = async { drop(statuses.wait_for(|status| is_done(status)).await) };

@@ -130,16 +130,16 @@ impl Task<'_> {
                 continue;
             }
             let is_leftover = index < leftovers.len();
-            let result = match is_leftover {
-                true => self.remove_leftover(docker, container).await,
-                false => self.recreate(docker, container).await,
+            let result = if is_leftover {
+                self.remove_leftover(docker, container).await
+            } else {
+                self.recreate(docker, container).await
             };
             let Some(error) = self.retries.record(&container.id, result) else { continue };
-            match is_leftover {
-                true => {
-                    info!(container = container.name, error, "an unused container stays for now")
-                }
-                false => warn!(container = container.name, error, "cannot recreate a container"),
+            if is_leftover {
+                info!(container = container.name, error, "an unused container stays for now")
+            } else {
+                warn!(container = container.name, error, "cannot recreate a container")
             }
         }
     }
@@ -199,9 +199,10 @@ impl Task<'_> {
         self.saver.forget(&old.id);
         creation.remove_old_volumes().await;
         // Compose gives the number of a pruned container to the next one.
-        let name = match docker.inspect_container(&old.name, None).await.is_ok() {
-            true => format!("{}-{listed_id}", old.name),
-            false => old.name.clone(),
+        let name = if docker.inspect_container(&old.name, None).await.is_ok() {
+            format!("{}-{listed_id}", old.name)
+        } else {
+            old.name.clone()
         };
         docker.rename_container(&id, RenameContainerOptions { name: name.clone() }).await?;
         info!(container = name, "recreated a removed container");

@@ -107,15 +107,16 @@ impl<'a> Directory<'a> {
             (Origin::Network { vni, names }, FlowPath::Denied { client, server }) => {
                 let network = state.vni_holders().find(|network| network.body.vni == *vni);
                 network.map(|network| {
-                    match contains(network, client) && !contains(network, server) {
-                        true => self.denied_outbound(
+                    if contains(network, client) && !contains(network, server) {
+                        self.denied_outbound(
                             network,
                             key,
                             client,
                             server,
                             names.get(&(client, server)),
-                        ),
-                        false => self.denied(network, key, client, server),
+                        )
+                    } else {
+                        self.denied(network, key, client, server)
                     }
                 })
             }

@@ -188,9 +188,12 @@ fn keep_plausible(
     for endpoint in state.endpoints.values() {
         *endpoints.entry(own_name(endpoint)).or_default() |= endpoint.node == worker;
     }
-    let may_serve = |service: &gossip::service::Service| match service.body.nodes.is_empty() {
-        true => state.may_serve(worker, service.body.requested_by),
-        false => service.body.nodes.contains(&worker),
+    let may_serve = |service: &gossip::service::Service| {
+        if service.body.nodes.is_empty() {
+            state.may_serve(worker, service.body.requested_by)
+        } else {
+            service.body.nodes.contains(&worker)
+        }
     };
     let services: BTreeMap<_, _> =
         state.services.values().map(|service| (service.name(), may_serve(service))).collect();

@@ -166,10 +166,12 @@ async fn start(
         is_resumed && !joined.is_provisional() && (joined.has_empty_log() || may_be_newer);
     let may_serve_alone =
         is_resumed && !is_restored && !is_behind && !cleanup::has_unknown_sandbox(agent);
-    let baseline = match is_resumed {
-        true if !joined.has_empty_log() => Baseline::Stored(state.clone()),
-        false if state.nodes.len() == 1 => Baseline::Founded(state.clone()),
-        _ => Baseline::AfterSync,
+    let baseline = if is_resumed && !joined.has_empty_log() {
+        Baseline::Stored(state.clone())
+    } else if !is_resumed && state.nodes.len() == 1 {
+        Baseline::Founded(state.clone())
+    } else {
+        Baseline::AfterSync
     };
     Tasks { agent, joined: &joined, is_behind, may_serve_alone }.start(incoming, baseline).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "running as a cluster member");

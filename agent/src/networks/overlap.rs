@@ -208,9 +208,10 @@ impl<'a> UnderlayMap<'a> {
     }
 
     fn shown(&self, reached: &UnderlayPrefix) -> String {
-        let whose = match reached.node == self.own {
-            true => "this host's".to_owned(),
-            false => format!("{}'s", self.state.node_name(reached.node)),
+        let whose = if reached.node == self.own {
+            "this host's".to_owned()
+        } else {
+            format!("{}'s", self.state.node_name(reached.node))
         };
         let address = reached.net.addr();
         match reached.what {

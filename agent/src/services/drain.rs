@@ -44,9 +44,10 @@ pub(crate) async fn drain_backend(
     // Send a request for each endpoint, because endpoints with one name may be in different
     // sandboxes.
     for &id in &all {
-        match node == joined.id {
-            true => drain_container_for(joined, id, draining, joined.id).await?,
-            false => DRAIN.ask(joined, node, &(id, draining)).await?,
+        if node == joined.id {
+            drain_container_for(joined, id, draining, joined.id).await?
+        } else {
+            DRAIN.ask(joined, node, &(id, draining)).await?
         }
     }
     let is_so = |state: &ClusterState| all.iter().all(|id| state.is_draining(*id) == draining);

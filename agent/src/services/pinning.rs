@@ -54,12 +54,11 @@ pub(crate) async fn run(
                 && host(&joined, node) == HostStatus::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
-        let (pins, mut next) = match joined.is_manager() {
-            true => {
-                let has_pins = state.services.values().any(|service| service.body.spec.one_replica);
-                timers.plan_pins(&state, has_pins && most_answer(&joined, &state), is_gone, now)
-            }
-            false => (Vec::new(), None),
+        let (pins, mut next) = if joined.is_manager() {
+            let has_pins = state.services.values().any(|service| service.body.spec.one_replica);
+            timers.plan_pins(&state, has_pins && most_answer(&joined, &state), is_gone, now)
+        } else {
+            (Vec::new(), None)
         };
         if !pins.is_empty() {
             for PinnedNode { service, node, .. } in &pins {
@@ -148,10 +147,7 @@ impl PinTimers {
                     self.beside.insert((service.id, node), since);
                     // Wait before recording a concurrent replica: the pinned node may have just
                     // died, and this may be its replacement.
-                    match since + HOLD <= now {
-                        true => _ = others.insert(node),
-                        false => again(since + HOLD),
-                    }
+                    if since + HOLD <= now { _ = others.insert(node) } else { again(since + HOLD) }
                 }
                 if !others.is_empty() && pin.others.len() < PinnedNode::MOST {
                     pins.push(after(state, service, Some(pinned), others));

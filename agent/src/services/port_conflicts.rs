@@ -188,9 +188,10 @@ async fn ports_in_use(
 ) -> (Vec<(NodeId, PortInUse)>, Missing) {
     let ask = |node| async move {
         let ports = &questions[&node];
-        let in_use = match node == joined.id {
-            true => in_use_here(joined, ports).await?,
-            false => sanitize_reply(ports, IN_USE.ask(joined, node, ports).await?),
+        let in_use = if node == joined.id {
+            in_use_here(joined, ports).await?
+        } else {
+            sanitize_reply(ports, IN_USE.ask(joined, node, ports).await?)
         };
         Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())
     };

@@ -90,9 +90,10 @@ fn without_endpoints(state: &ClusterState) -> Ids {
 async fn unused_everywhere(joined: &Joined, ids: &Ids) -> Ids {
     let nodes: Vec<NodeId> = joined.state().nodes.keys().copied().collect();
     let ask = |node| async move {
-        match node == joined.id {
-            true => Ok(in_use_here(joined, ids.clone()).await),
-            false => IN_USE.ask(joined, node, ids).await,
+        if node == joined.id {
+            Ok(in_use_here(joined, ids.clone()).await)
+        } else {
+            IN_USE.ask(joined, node, ids).await
         }
     };
     let (in_use, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;

@@ -96,10 +96,7 @@ async fn write(
         }
     }
     drafts.extend(plan.deployment.iter().map(gossip::Deployment::draft));
-    match drafts.is_empty() {
-        true => Ok(state),
-        false => joined.write_for(from, drafts).await,
-    }
+    if drafts.is_empty() { Ok(state) } else { joined.write_for(from, drafts).await }
 }
 
 /// Reserved VIPs, by the service's index in the plan and by network.

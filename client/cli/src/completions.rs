@@ -158,9 +158,12 @@ fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
 
 /// Makes every argument accept any text.
 fn lenient(command: Command) -> Command {
-    let any_text = |argument: Arg| match argument.get_action().takes_values() {
-        true => argument.value_parser(clap::value_parser!(String)),
-        false => argument,
+    let any_text = |argument: Arg| {
+        if argument.get_action().takes_values() {
+            argument.value_parser(clap::value_parser!(String))
+        } else {
+            argument
+        }
     };
     command.mut_args(any_text).mut_subcommands(lenient)
 }
@@ -180,9 +183,10 @@ async fn names(
         Subject::Service => {
             let services = stack_services(client).await?;
             let full: BTreeSet<_> = services.iter().map(ToString::to_string).collect();
-            match full.iter().any(|name| name.starts_with(typed)) {
-                true => full,
-                false => services.into_iter().map(|found| found.service).collect(),
+            if full.iter().any(|name| name.starts_with(typed)) {
+                full
+            } else {
+                services.into_iter().map(|found| found.service).collect()
             }
         }
         Subject::ServiceKey(project) => {

@@ -137,9 +137,10 @@ async fn answer_remove(Json(request): Json<RemoveRequest>) -> Json<ApplyAnswer> 
 /// Only the query without conditions has flows. They are hours old, so that their printed age does
 /// not depend on the test's speed.
 async fn answer_flows(Json(query): Json<FlowQuery>) -> Json<FlowHistory> {
-    Json(match query == FlowQuery::default() {
-        true => fixtures::flows::history(unix_ms(SystemTime::now()) - 2 * 3_600_000),
-        false => FlowHistory::default(),
+    Json(if query == FlowQuery::default() {
+        fixtures::flows::history(unix_ms(SystemTime::now()) - 2 * 3_600_000)
+    } else {
+        FlowHistory::default()
     })
 }
 

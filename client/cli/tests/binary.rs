@@ -89,9 +89,12 @@ fn host_crates(package: &str) -> BTreeSet<String> {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8_lossy(&output.stdout);
     // Only the crates of this workspace are listed with a path.
-    let is_host_only = |(name, details): &(&str, &str)| match details.contains(" (/") {
-        true => !PORTABLE.contains(name),
-        false => HOST_ONLY.iter().any(|part| name.contains(part)),
+    let is_host_only = |(name, details): &(&str, &str)| {
+        if details.contains(" (/") {
+            !PORTABLE.contains(name)
+        } else {
+            HOST_ONLY.iter().any(|part| name.contains(part))
+        }
     };
     let crates = tree.lines().filter_map(|line| line.split_once(' '));
     crates.filter(is_host_only).map(|(name, _)| name.to_owned()).collect()

@@ -64,12 +64,15 @@ pub(super) fn resolve(
             let Some(name) = external_name(entry) else { continue };
             // Swarm keeps the two apart. Here, the config's containers would get the secret.
             let is_first = *kinds.entry(name.to_owned()).or_insert(what) == what;
-            let found = find(name, directory, files).and_then(|path| match is_first {
-                true => Ok(path),
-                false => Err(Error::new(
-                    ErrorKind::NotFound,
-                    "has the name of a secret: give it another `name`",
-                )),
+            let found = find(name, directory, files).and_then(|path| {
+                if is_first {
+                    Ok(path)
+                } else {
+                    Err(Error::new(
+                        ErrorKind::NotFound,
+                        "has the name of a secret: give it another `name`",
+                    ))
+                }
             });
             match found {
                 Ok(path) => {

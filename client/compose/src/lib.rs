@@ -349,9 +349,10 @@ fn model(
             }
             read
         };
-        let read = match is_unused {
-            true => findings.tolerating(unused::SKIPPED, declare),
-            false => Some(declare(findings)),
+        let read = if is_unused {
+            findings.tolerating(unused::SKIPPED, declare)
+        } else {
+            Some(declare(findings))
         };
         let Some(read) = read else { continue };
         match read {

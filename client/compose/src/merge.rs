@@ -32,9 +32,10 @@ pub(super) fn merge(layers: Vec<Node>, path: &[&str]) -> Option<Node> {
             Value::Scalar(_) => {}
         }
     }
-    let value = match maps.is_empty() {
-        true => Value::List(merge_lists(lists, path)),
-        false => Value::Map(merge_maps(maps, path)),
+    let value = if maps.is_empty() {
+        Value::List(merge_lists(lists, path))
+    } else {
+        Value::Map(merge_maps(maps, path))
     };
     Some(Node { place, value, mark })
 }

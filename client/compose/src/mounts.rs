@@ -92,9 +92,10 @@ pub(super) fn storage(volume: Option<&Node>) -> Storage {
     };
     let option = |key| options.map().and_then(|options| word(options, key)).unwrap_or_default();
     let binds = option("o").split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind"));
-    match binds && !is_read_only(option("o")) && holds_data(option("device"), "") {
-        true => Storage::HostPath,
-        false => Storage::Other,
+    if binds && !is_read_only(option("o")) && holds_data(option("device"), "") {
+        Storage::HostPath
+    } else {
+        Storage::Other
     }
 }
 
@@ -126,9 +127,10 @@ fn short_syntax(mount: &str) -> Option<Source<'_>> {
     if options.is_some_and(is_read_only) {
         return None;
     }
-    match source.starts_with(['.', '/', '~', '\\']) || has_drive(source) {
-        true => holds_data(source, target).then_some(Source::HostPath),
-        false => Some(Source::Volume(source)),
+    if source.starts_with(['.', '/', '~', '\\']) || has_drive(source) {
+        holds_data(source, target).then_some(Source::HostPath)
+    } else {
+        Some(Source::Volume(source))
     }
 }
 

@@ -215,10 +215,8 @@ fn parse_short(text: &str) -> Result<PortRequest, String> {
         .filter(|ip| !ip.is_empty())
         .map(|ip| ip.parse::<IpAddr>().map_err(|_| format!("`{ip}` is not an IP address")))
         .transpose()?;
-    let published = match is_any(published) {
-        true => Published::Dynamic,
-        false => paired(span(published)?, target)?,
-    };
+    let published =
+        if is_any(published) { Published::Dynamic } else { paired(span(published)?, target)? };
     Ok(PortRequest { host_ip, published, ..port })
 }
 
@@ -369,9 +367,10 @@ fn span(text: &str) -> Result<Span, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first = port(first)?;
     let last = port(last)?;
-    match first <= last {
-        true => Ok(Span { first, last }),
-        false => Err(format!("the range {first}-{last} ends before it starts")),
+    if first <= last {
+        Ok(Span { first, last })
+    } else {
+        Err(format!("the range {first}-{last} ends before it starts"))
     }
 }
 

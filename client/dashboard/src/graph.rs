@@ -89,10 +89,12 @@ pub(crate) fn port(flow: &FlowEdge) -> String {
 
 /// The text on an edge.
 pub(crate) fn edge_label(flow: &FlowEdge) -> String {
-    let mark = match flow.denied {
-        true => "✕ denied ",
-        false if flow.refused > 0 => "! refused ",
-        false => "",
+    let mark = if flow.denied {
+        "✕ denied "
+    } else if flow.refused > 0 {
+        "! refused "
+    } else {
+        ""
     };
     format!("{mark}{}", shorten(&port(flow)))
 }

@@ -195,9 +195,8 @@ mod tests {
 
     #[test]
     fn cyclic_parallel_and_disconnected_graphs_get_separate_nodes_inside_the_canvas() {
-        let ring = (0..MAX_FLOWS).map(|n| match n < MAX_PEERS {
-            true => (n, (n + 1) % MAX_PEERS),
-            false => (n - MAX_PEERS, MAX_PEERS - 1),
+        let ring = (0..MAX_FLOWS).map(|n| {
+            if n < MAX_PEERS { (n, (n + 1) % MAX_PEERS) } else { (n - MAX_PEERS, MAX_PEERS - 1) }
         });
         let mut graphs = vec![ring.collect(), vec![(0, 0)], [(0, 1), (1, 0), (1, 1)].repeat(4)];
         let mut seed = 1_usize;

@@ -66,16 +66,18 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
     for observed in services.iter().filter(|observed| observed.is_selected) {
         stale_data::check(observed, &services)?;
     }
-    let mut assignments = match scope.local_only {
-        true => placement::place_locally(&services)?,
-        false => placement::place(&services, &mut plan)
-            .map_err(|failure| stale_data::explain(failure, &services))?,
+    let mut assignments = if scope.local_only {
+        placement::place_locally(&services)?
+    } else {
+        placement::place(&services, &mut plan)
+            .map_err(|failure| stale_data::explain(failure, &services))?
     };
     readers::check(&services, &assignments)?;
     let mut completed = jobs::settle(&services, &mut assignments, &mut plan);
-    let mut standbys = match scope.local_only {
-        true => BTreeMap::new(),
-        false => standbys::place(&services, &assignments, &mut plan),
+    let mut standbys = if scope.local_only {
+        BTreeMap::new()
+    } else {
+        standbys::place(&services, &assignments, &mut plan)
     };
     for wave in &waves {
         let wave = wave.iter().filter(|observed| observed.is_selected);
@@ -120,11 +122,12 @@ pub(crate) fn selected(
 ) -> Result<BTreeSet<String>, Failure> {
     let known = some_of(&Vec::from_iter(project.services.keys()));
     if let Some(key) = scope.services.iter().find(|key| !project.services.contains_key(*key)) {
-        return Err(match project.defined.contains(key) {
-            true => Failure::new(format!("service {key} is inactive or has no image"))
-                .hint(Advice::for_dialect(project.dialect).activate),
-            false => Failure::new(format!("the Compose files define no service {key}"))
-                .hint(format!("choose from {known}")),
+        return Err(if project.defined.contains(key) {
+            Failure::new(format!("service {key} is inactive or has no image"))
+                .hint(Advice::for_dialect(project.dialect).activate)
+        } else {
+            Failure::new(format!("the Compose files define no service {key}"))
+                .hint(format!("choose from {known}"))
         });
     }
     if scope.is_exact || !scope.services.is_empty() {

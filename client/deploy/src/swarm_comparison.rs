@@ -208,9 +208,10 @@ fn output(command: &mut Command, input: &str) -> Result<String> {
     file.write_all(input.as_bytes())?;
     file.rewind()?;
     let output = command.stdin(file).output()?;
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout)?),
-        false => Err(String::from_utf8_lossy(&output.stderr).into()),
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout)?)
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into())
     }
 }
 

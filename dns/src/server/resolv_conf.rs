@@ -79,9 +79,10 @@ impl ResolvConf {
 /// The words after `keyword`, if the line starts with it.
 fn values<'a>(line: &'a str, keyword: &str) -> Vec<&'a str> {
     let mut words = line.split([' ', '\t', '\0']);
-    match words.next() == Some(keyword) {
-        true => words.filter(|word| !word.is_empty()).collect(),
-        false => Vec::new(),
+    if words.next() == Some(keyword) {
+        words.filter(|word| !word.is_empty()).collect()
+    } else {
+        Vec::new()
     }
 }
 

@@ -122,9 +122,10 @@ fn ask_in_order<'a>(
 impl NameServer {
     fn new(server: SocketAddr, options: Options, timeout: Duration) -> Self {
         let resolver = |edns| {
-            let config = match options.tcp_only {
-                true => NameServerConfig::tcp(server.ip()),
-                false => NameServerConfig::udp_and_tcp(server.ip()),
+            let config = if options.tcp_only {
+                NameServerConfig::tcp(server.ip())
+            } else {
+                NameServerConfig::udp_and_tcp(server.ip())
             };
             let connector = Connector { server, runtime: TokioRuntimeProvider::default() };
             let config = ResolverConfig::from_name_servers(vec![config]);

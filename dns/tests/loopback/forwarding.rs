@@ -378,9 +378,10 @@ async fn an_upstream_is_reported_only_while_the_probe_fails_too() {
     static IS_BROKEN: AtomicBool = AtomicBool::new(false);
     let host = upstream(|question, reply| {
         reply.metadata.response_code = ResponseCode::ServFail;
-        match question.name().is_root() && !IS_BROKEN.load(Ordering::SeqCst) {
-            true => missing(question, reply),
-            false => Some(()),
+        if question.name().is_root() && !IS_BROKEN.load(Ordering::SeqCst) {
+            missing(question, reply)
+        } else {
+            Some(())
         }
     })
     .await;

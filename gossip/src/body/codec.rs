@@ -44,10 +44,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
 
     /// How to fail closed if `record` has a must-understand field that this build does not know.
     fn on_unsupported(&self, record: &Record) -> OnUnsupported {
-        match record.is_cluster_scope() {
-            true => OnUnsupported::SuspendAll,
-            false => OnUnsupported::Reject,
-        }
+        if record.is_cluster_scope() { OnUnsupported::SuspendAll } else { OnUnsupported::Reject }
     }
 
     /// The draft that writes this value.

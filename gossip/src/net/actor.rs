@@ -159,9 +159,10 @@ impl Actor {
                     }
                 }
                 // Cancel-safe: the signal stays in its channel.
-                is_durable = flushed(&mut self.flush) => match is_durable {
-                    true => self.node.handle_flushed(&mut self.host),
-                    false => self.node.handle_disk_full(),
+                is_durable = flushed(&mut self.flush) => if is_durable {
+                    self.node.handle_flushed(&mut self.host);
+                } else {
+                    self.node.handle_disk_full();
                 },
                 // Cancel-safe: no tick is consumed unless this branch runs. There is no retry
                 // during a write, because it could store records that the node then abandons.

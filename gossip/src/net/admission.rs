@@ -34,9 +34,10 @@ pub(super) async fn serve(
     let mut message = next(receive).await?;
     if let FromJoiner::Token(token) = message {
         wait_for_token(peers, token).await;
-        let answer = match peers.state().revoked.contains(&token) {
-            true => ToJoiner::TokenRefused(TokenRefusal::Revoked),
-            false => admissions.offer(token).await,
+        let answer = if peers.state().revoked.contains(&token) {
+            ToJoiner::TokenRefused(TokenRefusal::Revoked)
+        } else {
+            admissions.offer(token).await
         };
         send_message(send, &answer).await?;
         message = next(receive).await?;
@@ -49,10 +50,8 @@ pub(super) async fn serve(
             send_message(send, &admissions.admit_by_token(proof).await).await?;
         }
         (Some(Role::Manager), FromJoiner::Commitment(commitment)) => {
-            let source = match relayed {
-                true => Source::Member(from.ip()),
-                false => Source::Joiner(from.ip()),
-            };
+            let source =
+                if relayed { Source::Member(from.ip()) } else { Source::Joiner(from.ip()) };
             approval(peers, from, source, commitment, send, receive).await?;
         }
         (Some(Role::Worker), message @ (FromJoiner::Proof(_) | FromJoiner::Commitment(_)))

@@ -135,11 +135,14 @@ pub(super) async fn call(
         let dial = peers.connect_with_timeout(Target::Member(to), dial_timeout);
         let dial = tokio::time::timeout(left, dial).await;
         let link = dial.map_err(|_| CallError::Deadline { node: to, after: deadline })?.map_err(
-            |source| match again {
-                true => CallError::Unreachable { node: to, source },
-                // Report a failed redial as `Lost`, because the peer's previous process may have
-                // received the request.
-                false => CallError::Lost { node: to, source: FrameError::lost(source) },
+            |source| {
+                if again {
+                    CallError::Unreachable { node: to, source }
+                } else {
+                    // Report a failed redial as `Lost`, because the peer's previous process may have
+                    // received the request.
+                    CallError::Lost { node: to, source: FrameError::lost(source) }
+                }
             },
         )?;
         let left = deadline.saturating_sub(began.elapsed());

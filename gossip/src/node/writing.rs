@@ -244,9 +244,10 @@ impl Node {
         let me = self.replica.node();
         let own = self.facts.advertise.ip();
         let proved = &self.proved;
-        let mut drafts = self.replica.due(|node| match node == me {
-            true => vec![own],
-            false => {
+        let mut drafts = self.replica.due(|node| {
+            if node == me {
+                vec![own]
+            } else {
                 let confirmed = proved.get(&node).into_iter().flatten();
                 confirmed.chain(self.source_checks.unconfirmed(node)).copied().collect()
             }

@@ -183,9 +183,10 @@ impl Replica {
         // chain, because the demotion refers to it.
         let demotions =
             log.of_kind(Kind::Demotion).filter(|record| !self.store.has_manifests(record));
-        let chain_needed_up_to = match state.is_manager(self.node) {
-            true => demotions.map(Record::at).max().unwrap_or_default(),
-            false => (u64::MAX, u64::MAX),
+        let chain_needed_up_to = if state.is_manager(self.node) {
+            demotions.map(Record::at).max().unwrap_or_default()
+        } else {
+            (u64::MAX, u64::MAX)
         };
         let in_use = |network: &NetworkId| state.networks.contains_key(network);
         let may_drop = |record: &&Record| {

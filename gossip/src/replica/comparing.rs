@@ -111,10 +111,8 @@ impl Replica {
         // Occasionally ask an ineligible member, because SWIM may be wrong about it. Also ask a
         // member with a skewed clock, because only a reply shows that the clock was corrected.
         let has_wrong_clock = peer.clock_ahead_ms.is_some_and(|ms| ms.unsigned_abs() > SKEW_MS);
-        let all = match has_wrong_clock || !self.is_eligible(node) {
-            true => vec![node],
-            false => alive.clone(),
-        };
+        let all =
+            if has_wrong_clock || !self.is_eligible(node) { vec![node] } else { alive.clone() };
         self.advance_sweep(SWEEP_STEPS, SWEEP_DATAGRAMS, self.sweep.is_quiet);
         alive.extend(self.sweep.differing.take().filter(|node| self.is_peer(*node)));
         Some(Candidates { alive, all })

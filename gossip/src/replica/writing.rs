@@ -311,9 +311,10 @@ impl Replica {
     /// The drafts that remove `node`, preceded by copies of its cluster-scope records. No copies
     /// are made when this node removes itself.
     pub fn removal(&self, node: NodeId) -> Vec<Draft> {
-        let mut drafts = match node == self.node {
-            true => Vec::new(),
-            false => view::preserved::drafts(&self.store, self.node, node),
+        let mut drafts = if node == self.node {
+            Vec::new()
+        } else {
+            view::preserved::drafts(&self.store, self.node, node)
         };
         match view::known_of_removed(&self.store)(node) {
             None => drafts.extend(self.first_removal_drafts(Kind::Removal, node)),

@@ -43,9 +43,10 @@ fn deliver(
     let (mut reached, mut sent) = (Vec::new(), Vec::new());
     let mut way = VecDeque::from([(true, datagram)]);
     while let Some((to_two, datagram)) = way.pop_front() {
-        let opened = match to_two {
-            true => two.open(now, address(1), &datagram),
-            false => one.open(now, address(2), &datagram),
+        let opened = if to_two {
+            two.open(now, address(1), &datagram)
+        } else {
+            one.open(now, address(2), &datagram)
         };
         sent.push(datagram);
         match opened {

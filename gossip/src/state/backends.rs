@@ -170,9 +170,10 @@ impl ClusterState {
     /// Whether a service accepts backends on `node`.
     pub fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
         let nodes = &service.body.nodes;
-        match nodes.is_empty() {
-            true => self.may_serve(node, service.body.requested_by),
-            false => nodes.contains(&node),
+        if nodes.is_empty() {
+            self.may_serve(node, service.body.requested_by)
+        } else {
+            nodes.contains(&node)
         }
     }
 

@@ -57,13 +57,13 @@ impl Store {
     }
 
     fn uncovered_dead(&self, origin: NodeId, log: &Log) -> Vec<Record> {
-        match self.is_closed(origin) {
-            true => log
-                .live()
+        if self.is_closed(origin) {
+            log.live()
                 .filter(|record| self.retired.is_dead_in_closed_log(record))
                 .cloned()
-                .collect(),
-            false => log.strays().filter(|record| self.retired.is_dead(record)).cloned().collect(),
+                .collect()
+        } else {
+            log.strays().filter(|record| self.retired.is_dead(record)).cloned().collect()
         }
     }
 

@@ -401,10 +401,8 @@ fn first_request(
     store.key_of(origin)?;
     let ours = Summary::for_origin(store, origin);
     let is_own = own == Some(origin);
-    let has_news = |ours: Summary| match is_own {
-        true => !ours.same_records(theirs),
-        false => ours.lacks(theirs),
-    };
+    let has_news =
+        |ours: Summary| if is_own { !ours.same_records(theirs) } else { ours.lacks(theirs) };
     if ours.is_some_and(|ours| !has_news(ours)) {
         return None;
     }
@@ -449,10 +447,8 @@ fn take(
     if record.origin != origin {
         return Err("record belongs to another log");
     }
-    let inserted = match listed {
-        true => store.insert_listed(record.clone()),
-        false => store.insert(record.clone()),
-    };
+    let inserted =
+        if listed { store.insert_listed(record.clone()) } else { store.insert(record.clone()) };
     match inserted {
         InsertOutcome::New { released, .. } => {
             step.inserted.push(record);

@@ -175,9 +175,10 @@ impl Authority {
             .filter(|record| self.check_cluster_scope(record).is_ok())
             .map(|record| Source { record, of_manager: !self.is_silenced(record.origin) })
             .collect();
-        self.retired = match store.retired().is_built_from(&sources, &managers) {
-            true => store.retired().clone(),
-            false => Arc::new(Retired::new(&sources, &managers)),
+        self.retired = if store.retired().is_built_from(&sources, &managers) {
+            store.retired().clone()
+        } else {
+            Arc::new(Retired::new(&sources, &managers))
         };
         let nodes = &self.retired.nodes;
         if !nodes.is_empty() {
@@ -461,9 +462,12 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
         let may_remove = |node: NodeId| {
             ![manager, recovery].contains(&node) && senior.0.iter().all(|link| link.by != node)
         };
-        let weight = |node: NodeId| match done.contains(&node) {
-            true => RemoverPrecedence::Other,
-            false => RemoverPrecedence::Outranking,
+        let weight = |node: NodeId| {
+            if done.contains(&node) {
+                RemoverPrecedence::Other
+            } else {
+                RemoverPrecedence::Outranking
+            }
         };
         let is_valid = |record: &&Record| words.iter().all(|word| word.scope >= Some(record.at()));
         for list in log.of_kind(Kind::Retirement).filter(is_valid).filter_map(Retirement::read) {

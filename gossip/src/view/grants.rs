@@ -133,9 +133,10 @@ fn verify(
 ) -> Result<(), &'static str> {
     let donor = store.key_of(signed.grant.from).ok_or(UNKNOWN_DONOR)?;
     let is_copy = known.is_some_and(|known| known.signed == *signed);
-    match record.verify_value_once(|| is_copy || signed.verify(&donor)) {
-        true => Ok(()),
-        false => Err("the range grant is not signed by its donor"),
+    if record.verify_value_once(|| is_copy || signed.verify(&donor)) {
+        Ok(())
+    } else {
+        Err("the range grant is not signed by its donor")
     }
 }
 

@@ -53,9 +53,10 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let authority = Authority::judge(store);
     let before = SignatureCache::default();
     let mut checked = SignatureCache::default();
-    let preserved = match authority.is_silenced(node) {
-        true => records(store, &authority, &before, &mut checked),
-        false => BTreeMap::new(),
+    let preserved = if authority.is_silenced(node) {
+        records(store, &authority, &before, &mut checked)
+    } else {
+        BTreeMap::new()
     };
     let preserved = preserved.values().filter(|record| record.origin == node);
     let log = store.log(node).into_iter();
@@ -64,9 +65,12 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
             && !record.tombstone
             && authority.check_cluster_scope(record).is_ok()
     });
-    let is_wanted = |record: &&Record| match Kind::is_copied(record.kind) {
-        true => content_id(record).is_some(),
-        false => record.kind != Kind::Token as u16,
+    let is_wanted = |record: &&Record| {
+        if Kind::is_copied(record.kind) {
+            content_id(record).is_some()
+        } else {
+            record.kind != Kind::Token as u16
+        }
     };
     // `node` may have removed another manager, unknown to the remover, and hold the only valid copy
     // of that manager's lists.

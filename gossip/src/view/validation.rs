@@ -72,9 +72,10 @@ impl Validator<'_> {
         if B::KIND != Kind::NodeFacts && self.store.is_overfull(record.origin) {
             return None;
         }
-        let verdict = match self.members.contains_key(&record.origin) {
-            true => decode(record),
-            false => Err(self.authority.refuses_own(record)?),
+        let verdict = if self.members.contains_key(&record.origin) {
+            decode(record)
+        } else {
+            Err(self.authority.refuses_own(record)?)
         };
         verdict.inspect_err(|reason| self.rejections.insert(record, reason)).ok()
     }

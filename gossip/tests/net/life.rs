@@ -256,9 +256,10 @@ async fn futures_join<T>(futures: impl Iterator<Item = impl Future<Output = T>>)
                 *done = Some(value);
             }
         }
-        match pending.iter().all(|(_, done)| done.is_some()) {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+        if pending.iter().all(|(_, done)| done.is_some()) {
+            std::task::Poll::Ready(())
+        } else {
+            std::task::Poll::Pending
         }
     })
     .await;

@@ -74,9 +74,10 @@ pub(crate) fn wait_for_all(jobs: Vec<Job>) -> Result<Vec<Job>> {
         while job.stdout().is_empty() && job.is_running()? {
             std::thread::sleep(POLL_INTERVAL);
         }
-        match job.stdout().is_empty() {
-            true => eprintln!("a start failed: {}", job.stderr().trim_end()),
-            false => running.push(job),
+        if job.stdout().is_empty() {
+            eprintln!("a start failed: {}", job.stderr().trim_end())
+        } else {
+            running.push(job)
         }
     }
     Ok(running)

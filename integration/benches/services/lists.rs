@@ -131,9 +131,10 @@ impl<'a> Case<'a> {
             Kind::Names(count) => list("allow_to", count, &|n| format!("n{n}.test:{PORT}")),
             Kind::Sources(count) => list("sources", count, &range),
         };
-        let (ports, to) = match kind.is_inbound() {
-            true => (format!("'{port}:{PORT}'"), format!("{}:{port}", host.address())),
-            false => (String::new(), format!("{}:{PORT}", lab.router())),
+        let (ports, to) = if kind.is_inbound() {
+            (format!("'{port}:{PORT}'"), format!("{}:{port}", host.address()))
+        } else {
+            (String::new(), format!("{}:{PORT}", lab.router()))
         };
         let file = format!("services: {{app: {{ports: [{ports}], x-overlayd: {{{list}}}}}}}");
         fs::write(host.home().join("bench.yaml"), file)?;

@@ -46,9 +46,10 @@ impl Workload {
                 self.change_network().await;
                 continue;
             }
-            let (network, burst) = match self.rng.random() {
-                true => (self.networks.large, self.burst),
-                false => (self.networks.small, 2),
+            let (network, burst) = if self.rng.random() {
+                (self.networks.large, self.burst)
+            } else {
+                (self.networks.small, 2)
             };
             let state = self.gossip.state().borrow().clone();
             let own = state.endpoints.with(Tag::Node(network, self.node));

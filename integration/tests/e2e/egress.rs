@@ -111,12 +111,12 @@ networks: {{app: {{external: true}}}}
     for (service, refusing) in [("shop_db", bad), ("shop_office", ":8001")] {
         eventually("only the backend that refuses this path is unhealthy", SOON, || {
             let backends = h1.list(&["service", "ps", service])?;
-            let is_right = |backend: &serde_json::Value| match backend["name"]
-                .as_str()
-                .is_some_and(|name| name.contains(refusing))
-            {
-                true => backend["reason"] == "connection refused (probed through h2)",
-                false => backend["ready"] == true,
+            let is_right = |backend: &serde_json::Value| {
+                if backend["name"].as_str().is_some_and(|name| name.contains(refusing)) {
+                    backend["reason"] == "connection refused (probed through h2)"
+                } else {
+                    backend["ready"] == true
+                }
             };
             ensure!(backends.len() == 2 && backends.iter().all(is_right), "{backends:?}");
             Ok(())

@@ -58,11 +58,10 @@ impl Machine {
         for (n, (directory, copied)) in directories.iter().enumerate() {
             let copy = home.join(n.to_string());
             let copy = copy.display();
-            script += &match copied {
-                true => format!("cp -a {directory} {copy}; mount --bind {copy} {directory}\n"),
-                false => {
-                    format!("if [ -d {directory} ]; then mount -t tmpfs none {directory}; fi\n")
-                }
+            script += &if copied {
+                format!("cp -a {directory} {copy}; mount --bind {copy} {directory}\n")
+            } else {
+                format!("if [ -d {directory} ]; then mount -t tmpfs none {directory}; fi\n")
             };
         }
         script += "echo ready\nexec sleep 600\n";

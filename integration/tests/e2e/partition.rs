@@ -164,10 +164,8 @@ fn one_service_on_both_sides(lab: &Lab) -> Result<()> {
         ensure!(is_reported(host)?, "{} does not tell of it", host.name());
     }
     // Reapplying the winning version resolves the conflict.
-    let port = match h1.overlayd(&["service", "ls"])?.ok()?.contains("*:8081->") {
-        true => 8081,
-        false => 8082,
-    };
+    let port =
+        if h1.overlayd(&["service", "ls"])?.ok()?.contains("*:8081->") { 8081 } else { 8082 };
     h1.overlayd(&["apply", "-f", &file(h1, port)?])?.prints(&["decided"])?;
     lab.converged()?;
     for host in lab.hosts() {

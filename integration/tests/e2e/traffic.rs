@@ -84,9 +84,10 @@ fn two_networks_do_not_reach_each_other(lab: &Lab) -> Result<()> {
         let is_silent = |address: &str| {
             let answered = client.exec(&["ping", "-n", "-c", "1", "-W", "1", address]);
             ensure!(answered.is_err(), "{address} of another network answers: {answered:?}");
-            let url = match address.contains(':') {
-                true => format!("http://[{address}]/"),
-                false => format!("http://{address}/"),
+            let url = if address.contains(':') {
+                format!("http://[{address}]/")
+            } else {
+                format!("http://{address}/")
             };
             let page = client.exec(&["curl", "-sS", "-m", "1", &url]);
             ensure!(page.is_err(), "{address} of another network serves: {page:?}");

@@ -123,9 +123,8 @@ fn has_same_form(shown: &str, printed: &str) -> bool {
     let separator = if is_row { "  " } else { " " };
     let expected = fields(shown, separator);
     let found = fields(printed, separator);
-    let matches = |(field, other): (&str, &str)| match is_row {
-        true => is_same_cell(field, other),
-        false => field == other || has_digit(field),
+    let matches = |(field, other): (&str, &str)| {
+        if is_row { is_same_cell(field, other) } else { field == other || has_digit(field) }
     };
     expected.len() == found.len() && expected.into_iter().zip(found).all(matches)
 }

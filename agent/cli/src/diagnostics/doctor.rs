@@ -316,11 +316,10 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
         }];
     };
     let is_up = encryption.tunnels.iter().all(|tunnel| tunnel.handshake_seconds.is_some());
-    let tunnels = match is_up {
-        true => Check::new(Outcome::Good, subject, client::tunnels(encryption)),
-        false => {
-            Check::new(Outcome::Bad, subject, client::tunnels(encryption)).hint("overlayd status")
-        }
+    let tunnels = if is_up {
+        Check::new(Outcome::Good, subject, client::tunnels(encryption))
+    } else {
+        Check::new(Outcome::Bad, subject, client::tunnels(encryption)).hint("overlayd status")
     };
     let to = ("127.0.0.1", encryption.inner_port);
     let sent = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(&[0; 8], to));

@@ -82,9 +82,10 @@ impl ClaimState {
                 Some(holder) => {
                     let id = holder.body.id.short();
                     let node = state.node_name(holder.node);
-                    let word = match endpoint.replaced_for.is_empty() {
-                        true => EndpointState::Conflicted,
-                        false => EndpointState::Replaced,
+                    let word = if endpoint.replaced_for.is_empty() {
+                        EndpointState::Conflicted
+                    } else {
+                        EndpointState::Replaced
                     };
                     return (word, Some(format!("its name is held by {id} on {node}")));
                 }
@@ -246,9 +247,10 @@ pub(super) fn judge(
     };
     let holder = to_node(owner.holder);
     if !claim(holder) {
-        return match owner.contested {
-            true => ClaimState::Lost { address, owner: holder },
-            false => ClaimState::Pending { address, owner: holder },
+        return if owner.contested {
+            ClaimState::Lost { address, owner: holder }
+        } else {
+            ClaimState::Pending { address, owner: holder }
         };
     }
     let last = latest.0.get(&(holder, address)).copied();

@@ -60,9 +60,10 @@ pub fn vips_of_removed(state: &ClusterState) -> VipsOfRemoved {
     let of_removed = claims.filter(|claim| state.removed.contains_key(&claim.at.1));
     let placed = of_removed.filter_map(|claim| {
         let body = &state.networks.get(&claim.network)?.body;
-        let (ring, net) = match claim.address.is_ipv4() {
-            true => (RingId::Addresses4(claim.network), IpNet::from(body.subnet4?)),
-            false => (RingId::Addresses6(claim.network), IpNet::from(body.subnet6?)),
+        let (ring, net) = if claim.address.is_ipv4() {
+            (RingId::Addresses4(claim.network), IpNet::from(body.subnet4?))
+        } else {
+            (RingId::Addresses6(claim.network), IpNet::from(body.subnet6?))
         };
         Some((ring, claim.at.1, subnet::index(net, claim.address)?))
     });

@@ -114,13 +114,10 @@ impl Application<'_> {
     fn is_unrelated_to(&self, other: &Self) -> bool {
         let ours = &self.profile;
         let theirs = &other.profile;
-        match self.default_name == other.default_name {
-            true => {
-                self.group.split_on != other.group.split_on || !ours.is_same_application(theirs)
-            }
-            false => {
-                !ours.sites.is_empty() && !theirs.sites.is_empty() && !ours.shares_sites(theirs)
-            }
+        if self.default_name == other.default_name {
+            self.group.split_on != other.group.split_on || !ours.is_same_application(theirs)
+        } else {
+            !ours.sites.is_empty() && !theirs.sites.is_empty() && !ours.shares_sites(theirs)
         }
     }
 

@@ -136,9 +136,12 @@ fn split<'a>(
             let asking = samples
                 .iter()
                 .filter(|sample| sample.entry.is_trusted || !sample.profile.sites.is_empty());
-            cluster(asking, is_same, |founder| match origin(founder) == origin(first.entry) {
-                true => main,
-                false => Group { split_on: Some(founder.endpoint.node), ..main },
+            cluster(asking, is_same, |founder| {
+                if origin(founder) == origin(first.entry) {
+                    main
+                } else {
+                    Group { split_on: Some(founder.endpoint.node), ..main }
+                }
             })
         }
     }

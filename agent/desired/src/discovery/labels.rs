@@ -80,10 +80,12 @@ impl<'a> Versions<'a> {
                 traefik::disable(&mut details.labels);
             }
         }
-        match entry.is_trusted {
-            _ if ignored.is_empty() || entry.endpoint.body.is_one_off() => None,
-            true => Some(Finding::Overridden(ignored)),
-            false => Some(Finding::Untrusted(ignored)),
+        if ignored.is_empty() || entry.endpoint.body.is_one_off() {
+            None
+        } else if entry.is_trusted {
+            Some(Finding::Overridden(ignored))
+        } else {
+            Some(Finding::Untrusted(ignored))
         }
     }
 }

@@ -55,9 +55,10 @@ impl Profile {
 
     /// Whether two containers with one name are versions of one application.
     pub(super) fn is_same_application(&self, other: &Self) -> bool {
-        match self.sites.is_empty() && other.sites.is_empty() {
-            true => self.in_traefik == other.in_traefik && !self.has_other_image(other),
-            false => self.shares_sites(other),
+        if self.sites.is_empty() && other.sites.is_empty() {
+            self.in_traefik == other.in_traefik && !self.has_other_image(other)
+        } else {
+            self.shares_sites(other)
         }
     }
 }

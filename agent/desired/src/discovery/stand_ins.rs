@@ -219,9 +219,10 @@ fn has_url(service: &Definition) -> bool {
 }
 
 fn without_container(service: &Definition) -> Definition {
-    match has_url(service) {
-        true => service.clone(),
-        false => Definition { options: [(PORT.into(), NO_PORT.into())].into(), ..service.clone() },
+    if has_url(service) {
+        service.clone()
+    } else {
+        Definition { options: [(PORT.into(), NO_PORT.into())].into(), ..service.clone() }
     }
 }
 

@@ -158,11 +158,12 @@ impl Evaluation<'_> {
         let grace = Duration::from_millis(service.body.spec.drain_grace_ms);
         let publisher = Publisher::Service(service.id);
         self.follow(&selected, leaving);
-        let others = match service.body.spec.external.is_empty() {
-            true => self.connections_end(self.started + grace),
+        let others = if service.body.spec.external.is_empty() {
+            self.connections_end(self.started + grace)
+        } else {
             // An external backend may still serve at an address that its DNS name no longer
             // returns.
-            false => Eviction::Nothing,
+            Eviction::Nothing
         };
         for (network, on) in &service.body.networks {
             let Some(rules) = networks.get_mut(network) else { continue };

@@ -139,9 +139,12 @@ impl HostNat {
     fn evicts(&self, flow: &Flow) -> bool {
         let to = flow.destination;
         let meant = |port: &HostPort| {
-            let at = |address: IpAddr| match address.is_unspecified() {
-                true => address.is_ipv4() == to.is_ipv4(),
-                false => address == to,
+            let at = |address: IpAddr| {
+                if address.is_unspecified() {
+                    address.is_ipv4() == to.is_ipv4()
+                } else {
+                    address == to
+                }
             };
             port.protocol.number() == flow.protocol
                 && flow.port == Some(port.port)
@@ -151,12 +154,11 @@ impl HostNat {
             && (to.is_loopback() || self.addresses.contains(&to));
         let mut led = self.ports.iter().filter(|(port, _)| meant(port));
         is_ours
-            && match flow.is_dnat {
-                false => led.next().is_some(),
-                true => {
-                    self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.reply_address))
-                        && !led.any(|(_, into)| into.contains(&flow.reply_address))
-                }
+            && if flow.is_dnat {
+                self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.reply_address))
+                    && !led.any(|(_, into)| into.contains(&flow.reply_address))
+            } else {
+                led.next().is_some()
             }
     }
 }

@@ -234,10 +234,14 @@ impl Client {
                 let keeper = held.predecessor.as_mut().unwrap_or(&mut *frames);
                 self.discovery.bring_to(keeper, snapshot).await?;
             }
-            let recheck_after = match failures.is_empty() {
-                false => RETRY_AFTER,
-                true if held.ports.refused.is_empty() && held.host.is_none() => RECHECK_INTERVAL,
-                true => PORTS_AGAIN,
+            let recheck_after = if failures.is_empty() {
+                if held.ports.refused.is_empty() && held.host.is_none() {
+                    RECHECK_INTERVAL
+                } else {
+                    PORTS_AGAIN
+                }
+            } else {
+                RETRY_AFTER
             };
             let backoff = self.upgrade.backoff.filter(|_| is_other_build);
             let recheck_after = backoff.map_or(recheck_after, |backoff| backoff.min(recheck_after));

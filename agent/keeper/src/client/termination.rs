@@ -68,9 +68,10 @@ impl Process {
     async fn kill(&self) -> Result<(), ClientError> {
         // Ignore the error, because the process may have exited already.
         let _ = pidfd_send_signal(&self.descriptor, Signal::KILL);
-        match self.ended().await {
-            true => Ok(()),
-            false => Err(ClientError::Stuck { pid: self.pid.as_raw_nonzero().get() }),
+        if self.ended().await {
+            Ok(())
+        } else {
+            Err(ClientError::Stuck { pid: self.pid.as_raw_nonzero().get() })
         }
     }
 

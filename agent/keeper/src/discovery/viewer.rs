@@ -28,9 +28,10 @@ impl Viewer {
 
     /// The version of a container that this client sees, if any.
     pub(super) fn view<'a>(&self, entry: &'a Arc<Entry>) -> Option<&'a Arc<Entry>> {
-        match self.is_insider(entry) {
-            true => Some(entry.running_version()),
-            false => Some(entry).filter(|entry| !entry.container.is_stand_in),
+        if self.is_insider(entry) {
+            Some(entry.running_version())
+        } else {
+            Some(entry).filter(|entry| !entry.container.is_stand_in)
         }
     }
 

@@ -25,12 +25,12 @@ impl Planner<'_> {
         let others = of_workers(self.state, &ended);
         let own = wanted + others.get(&self.requester.node).copied().unwrap_or_default();
         let all = wanted + others.values().sum::<usize>();
-        let (who, ports, limit) = match own > WORKER_PORT_QUOTA {
-            true => (self.state.node_name(self.requester.node), own, WORKER_PORT_QUOTA),
-            false if all > TOTAL_WORKER_PORT_QUOTA => {
-                ("all workers".into(), all, TOTAL_WORKER_PORT_QUOTA)
-            }
-            false => return,
+        let (who, ports, limit) = if own > WORKER_PORT_QUOTA {
+            (self.state.node_name(self.requester.node), own, WORKER_PORT_QUOTA)
+        } else if all > TOTAL_WORKER_PORT_QUOTA {
+            ("all workers".into(), all, TOTAL_WORKER_PORT_QUOTA)
+        } else {
+            return;
         };
         let managers = self.state.managers().map(|node| node.id);
         let managers = self.state.node_names(managers).join(", ");

@@ -72,9 +72,10 @@ pub(super) fn judge(
         return None;
     }
     let in_family = |ip: &IpAddr| ip.is_ipv4() == address.is_ipv4();
-    let source = match is_local {
-        true => client.body.addresses().find(in_family),
-        false => advertised(state, client.node).find(in_family),
+    let source = if is_local {
+        client.body.addresses().find(in_family)
+    } else {
+        advertised(state, client.node).find(in_family)
     }?;
     restriction.allowing(source).is_none().then(|| {
         let lists = border::sources(state, restriction.lists.keys());

@@ -185,9 +185,10 @@ fn inbound(
             let link = link.unwrap_or_default();
             let restriction = lists.restriction(found, number, &Places::default());
             let Some(restriction) = restriction.filter(|_| !client.is_loopback()) else {
-                let why = match client.is_loopback() {
-                    true => "a host's own programs are always allowed",
-                    false => "the port is open to all clients",
+                let why = if client.is_loopback() {
+                    "a host's own programs are always allowed"
+                } else {
+                    "the port is open to all clients"
                 };
                 allowed.get_or_insert_with(|| {
                     verdict(found.network, true, format!("{client} can reach {to}{link}: {why}"))

@@ -110,9 +110,10 @@ async fn resolvectl(args: &[&str]) -> Result<(), String> {
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     let done = timeout(TIMEOUT, command.output()).await.map_err(|_| "resolvectl timed out")?;
     let done = done.map_err(|error| error.to_string())?;
-    match done.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&done.stderr).trim().to_owned()),
+    if done.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
     }
 }
 

@@ -54,9 +54,10 @@ pub(super) async fn test(
     peers: BTreeMap<NodeId, Vec<NodeId>>,
 ) -> BTreeMap<(NodeId, NodeId), Arrival> {
     let asked = peers.into_iter().map(|(host, peers)| async move {
-        let exchange = match host == joined.id {
-            true => one_way(joined, network, &peers).await,
-            false => ONE_WAY.ask(joined, host, &(network, peers)).await,
+        let exchange = if host == joined.id {
+            one_way(joined, network, &peers).await
+        } else {
+            ONE_WAY.ask(joined, host, &(network, peers)).await
         };
         Some((host, exchange.ok()?))
     });
@@ -88,17 +89,18 @@ pub(crate) async fn one_way(
     let state = joined.state();
     let members = joined.members();
     let is_encrypted = state.networks.get(&network).is_some_and(|network| network.body.encrypted);
-    let address = |peer: &NodeId| match is_encrypted {
-        // A peer behind NAT has no address.
-        true => Some((members.0.get(peer)?.address?, state.genesis.wireguard_port).into()),
-        false => sandbox_address(&state, network, *peer),
+    let address = |peer: &NodeId| {
+        if is_encrypted {
+            // A peer behind NAT has no address.
+            Some((members.0.get(peer)?.address?, state.genesis.wireguard_port).into())
+        } else {
+            sandbox_address(&state, network, *peer)
+        }
     };
     let targets: BTreeMap<NodeId, SocketAddr> =
         peers.iter().filter_map(|peer| Some((*peer, address(peer)?))).collect();
-    let sockets = match is_encrypted {
-        true => underlay_sockets(joined),
-        false => sandbox.enter(sandbox_sockets).await,
-    };
+    let sockets =
+        if is_encrypted { underlay_sockets(joined) } else { sandbox.enter(sandbox_sockets).await };
     let (sender, receiver) = sockets.map_err(socket_failure)?;
     let sender = register(sender).map_err(socket_failure)?;
     let receiver = register(receiver).map_err(socket_failure)?;

@@ -120,12 +120,13 @@ impl Survey {
             return Some(Obstacle::ByDesign(APART.into()));
         }
         let (host, why) = [a, b].iter().find_map(|host| self.unreachable.get_key_value(host))?;
-        Some(match self.are_apart(self.manager, *host) {
-            true => Obstacle::ByDesign(format!(
+        Some(if self.are_apart(self.manager, *host) {
+            Obstacle::ByDesign(format!(
                 "{} and this manager are both behind NAT; run the test on another manager",
                 state.node_name(*host)
-            )),
-            false => Obstacle::Failed(why.clone()),
+            ))
+        } else {
+            Obstacle::Failed(why.clone())
         })
     }
 

@@ -35,15 +35,17 @@ pub(super) async fn measure(
             break;
         }
         let sending = async {
-            match from == joined.id {
-                true => send(joined, network, to).await,
-                false => SEND.ask(joined, from, &(network, to)).await,
+            if from == joined.id {
+                send(joined, network, to).await
+            } else {
+                SEND.ask(joined, from, &(network, to)).await
             }
         };
         let receiving = async {
-            match to == joined.id {
-                true => receive(joined, network).await,
-                false => RECEIVE.ask(joined, to, &network).await,
+            if to == joined.id {
+                receive(joined, network).await
+            } else {
+                RECEIVE.ask(joined, to, &network).await
             }
         };
         let (sent, received) = tokio::join!(sending, receiving);

@@ -12,9 +12,10 @@ use axum::response::{IntoResponse, Response};
 
 /// Converts OpenMetrics text to the format that the request accepts.
 pub(crate) fn respond(request: &HeaderMap, text: &str) -> Response {
-    let (content_type, body) = match accepts_openmetrics(request) {
-        true => (OPENMETRICS, text.to_owned()),
-        false => (PROMETHEUS, to_prometheus(text)),
+    let (content_type, body) = if accepts_openmetrics(request) {
+        (OPENMETRICS, text.to_owned())
+    } else {
+        (PROMETHEUS, to_prometheus(text))
     };
     ([(CONTENT_TYPE, content_type), (VARY, "accept")], body).into_response()
 }

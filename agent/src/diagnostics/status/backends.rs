@@ -125,9 +125,12 @@ impl ServiceHealth {
             problems.push(problem(code, message, hint).subject(format!("service/{name}")));
         };
         let advice = Advice::new(state, &self.project);
-        let start = || match self.has_replicas {
-            true => advice.repair(),
-            false => format!("start its containers, or remove it with overlayd service rm {name}"),
+        let start = || {
+            if self.has_replicas {
+                advice.repair()
+            } else {
+                format!("start its containers, or remove it with overlayd service rm {name}")
+            }
         };
         let failing =
             self.backends.iter().take_while(|backend| backend.state >= State::Unhealthy).count();

@@ -35,9 +35,10 @@ fn crash_loop(history: &CrashHistory, node: &str) -> Option<Problem> {
         escape_untrusted(name),
         count(counts.restarts, "restart")
     );
-    let hint = match crash.oom_killed {
-        true => "overlayd stack stats; raise deploy.resources.limits.memory".to_owned(),
-        false => format!("overlayd service logs {service}"),
+    let hint = if crash.oom_killed {
+        "overlayd stack stats; raise deploy.resources.limits.memory".to_owned()
+    } else {
+        format!("overlayd service logs {service}")
     };
     Some(problem(ProblemCode::CrashLoop, message, &hint).subject(format!("service/{service}")))
 }

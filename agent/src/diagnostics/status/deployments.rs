@@ -33,11 +33,12 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
             );
         } else if let Some(failover) = &deployment.failover {
             let delay = millis(failover.delay_ms);
-            hint = match failover.updating {
-                true => format!("an update is unfinished; if it was interrupted, {hint}"),
-                false => format!(
+            hint = if failover.updating {
+                format!("an update is unfinished; if it was interrupted, {hint}")
+            } else {
+                format!(
                     "idle standbys start after {delay}; if overlayd service ps {name} shows too few, {hint}"
-                ),
+                )
             };
         } else if data.is_empty() && !advice.is_swarm() {
             // The records do not show whether `failover` suits the service. A Swarm stack's

@@ -49,13 +49,14 @@ fn of_network(
         return None;
     }
     let message = format!("network {name} {}", sentences.join("; it "));
-    let hint = match lacks_uplink {
-        true => NO_UPLINK_HINT.to_owned(),
-        false => format!(
+    let hint = if lacks_uplink {
+        NO_UPLINK_HINT.to_owned()
+    } else {
+        format!(
             "if the host is permanently gone, set other egress hosts in the network's file \
              (x-overlayd: {{egress: [HOST, …]}}) and run {}, or recreate the network",
             Advice::for_network(state, network).update_command()
-        ),
+        )
     };
     Some(problem(ProblemCode::EgressLost, message, &hint).subject(format!("network/{name}")))
 }

@@ -90,9 +90,10 @@ pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<P
         format!("{} is {minutes} min {way} this host", state.node_name(*id))
     };
     let others: Vec<_> = off.iter().map(shown).collect();
-    let who = match right.is_empty() && off.len() > 1 {
-        true => "this host's clock seems wrong",
-        false => "clocks differ",
+    let who = if right.is_empty() && off.len() > 1 {
+        "this host's clock seems wrong"
+    } else {
+        "clocks differ"
     };
     let message = format!("{who}: {}", others.join(", "));
     let hint =

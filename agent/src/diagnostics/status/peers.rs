@@ -52,9 +52,10 @@ pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
 pub(crate) async fn of_cluster(agent: &Agent) -> Status {
     let others = async {
         let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
-        Some(match joined.state().nodes.len() > AT_ONCE {
-            true => cached(&agent.status_cache.others, &joined.state(), collect(&joined)).await,
-            false => collect(&joined).await,
+        Some(if joined.state().nodes.len() > AT_ONCE {
+            cached(&agent.status_cache.others, &joined.state(), collect(&joined)).await
+        } else {
+            collect(&joined).await
         })
     };
     let (status, cluster_problems) = tokio::join!(super::local_report(agent), others);

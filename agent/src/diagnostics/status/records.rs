@@ -50,17 +50,18 @@ pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) 
     for node in state.nodes.values().filter(|node| node.written.reaches(node.share)) {
         let name = state.node_name(node.id);
         let written = format!("{} records of {} bytes", node.written.records, node.written.bytes);
-        problems.push(match node.is_overfull() {
-            true => problem(
+        problems.push(if node.is_overfull() {
+            problem(
                 ProblemCode::ShareExceeded,
                 format!("{name} has written {written}, which exceeds its quota: further records from it are rejected, and its endpoints are ignored"),
                 &format!("check who controls that machine; overlayd node rm {name} deletes its records"),
-            ).subject(format!("node/{name}")),
-            false => problem(
+            ).subject(format!("node/{name}"))
+        } else {
+            problem(
                 ProblemCode::ShareUsed,
                 format!("{name} has written {written}, which is its full quota: it cannot add more"),
                 FULL_HINT,
-            ).subject(format!("node/{name}")),
+            ).subject(format!("node/{name}"))
         });
     }
     for node in requests::plan::workers_at_quota(state) {

@@ -31,9 +31,10 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let name = service.name();
         let node = state.node_name(second.node);
         let several = allow_several(state, service);
-        let again = match state.drained.contains(&pinned.id) {
-            true => format!("overlayd node drain --undo {}", state.node_name(pinned.id)),
-            false => "start it there again".to_owned(),
+        let again = if state.drained.contains(&pinned.id) {
+            format!("overlayd node drain --undo {}", state.node_name(pinned.id))
+        } else {
+            "start it there again".to_owned()
         };
         let (what, hint) = match first.filter(|first| !unreachable.has(first)) {
             Some(first) => (

@@ -29,11 +29,10 @@ pub(super) fn upstream_problem(
         Some(sandbox) => (endpoint_names(sandbox), "the container's own DNS servers"),
         None => ("containers".into(), "dns.upstreams or the host's /etc/resolv.conf"),
     };
-    let (code, effect) = match has_fallback {
-        true => {
-            (ProblemCode::DnsUpstreamDegraded, format!("{clients} must rely on the other servers"))
-        }
-        false => (ProblemCode::DnsUpstreamDown, format!("{clients} cannot resolve external names")),
+    let (code, effect) = if has_fallback {
+        (ProblemCode::DnsUpstreamDegraded, format!("{clients} must rely on the other servers"))
+    } else {
+        (ProblemCode::DnsUpstreamDown, format!("{clients} cannot resolve external names"))
     };
     let hint = match unresponsive.iter().chain(refusing).next() {
         Some(server) => {

@@ -116,9 +116,10 @@ pub(crate) async fn of_node(agent: &Agent, name: &str) -> Result<bool, Failure> 
 }
 
 async fn ask(agent: &Agent, joined: &Joined, node: NodeId, scope: Scope) -> Result<bool, Failure> {
-    match node == joined.id {
-        true => Ok(catch_up(agent, joined, node, scope).await),
-        false => CATCH_UP.ask(joined, node, &scope).await,
+    if node == joined.id {
+        Ok(catch_up(agent, joined, node, scope).await)
+    } else {
+        CATCH_UP.ask(joined, node, &scope).await
     }
 }
 

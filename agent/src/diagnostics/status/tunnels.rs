@@ -127,17 +127,16 @@ pub(super) async fn encryption(
     agent: &Agent,
     joined: &Joined,
 ) -> Option<(Encryption, BTreeMap<String, u64>, Vec<Problem>)> {
-    let (backend, peers, drops) = match agent.dataplane.wireguard_in_kernel {
-        true => ("kernel", agent.dataplane.kernel.tunnels().await.ok()??, BTreeMap::new()),
-        false => {
-            agent.keeper.intent.borrow().as_ref()?.tunnels.as_ref()?;
-            let status = client::ask(agent.run_dir()).await.ok()??.tunnels?;
-            let peers = status.peers.into_iter().map(|peer| {
-                let handshake = peer.handshake_seconds.map(Duration::from_secs);
-                (peer.key.0, overlay::kernel::Tunnel { endpoint: peer.endpoint, handshake })
-            });
-            ("userspace", peers.collect(), status.drops)
-        }
+    let (backend, peers, drops) = if agent.dataplane.wireguard_in_kernel {
+        ("kernel", agent.dataplane.kernel.tunnels().await.ok()??, BTreeMap::new())
+    } else {
+        agent.keeper.intent.borrow().as_ref()?.tunnels.as_ref()?;
+        let status = client::ask(agent.run_dir()).await.ok()??.tunnels?;
+        let peers = status.peers.into_iter().map(|peer| {
+            let handshake = peer.handshake_seconds.map(Duration::from_secs);
+            (peer.key.0, overlay::kernel::Tunnel { endpoint: peer.endpoint, handshake })
+        });
+        ("userspace", peers.collect(), status.drops)
     };
     let state = joined.state();
     let relayed = joined.relayed_peers();

@@ -84,9 +84,10 @@ pub(super) async fn unpublish(
     let state = joined.state();
     let own = state.endpoints.get(&request.endpoint).filter(|e| e.node == joined.id);
     if let Some(endpoint) = own {
-        let remaining = match leaves {
-            true => Vec::new(),
-            false => gateways::after_revocation(agent, &joined, &endpoint.body).await,
+        let remaining = if leaves {
+            Vec::new()
+        } else {
+            gateways::after_revocation(agent, &joined, &endpoint.body).await
         };
         let _releasing = agent.endpoint_locks.ports.lock().await;
         reduce_ports(agent, &joined, &endpoint.body, remaining).await?;

@@ -99,10 +99,8 @@ impl Store {
         let path = self.path(id, "start");
         let Some(saved) = self.saved.get_mut(id) else { return };
         saved.container.has_failed_start = awaits_start;
-        let written = match awaits_start {
-            true => fs::write(path, ""),
-            false => allow_missing(fs::remove_file(path)),
-        };
+        let written =
+            if awaits_start { fs::write(path, "") } else { allow_missing(fs::remove_file(path)) };
         if let Err(error) = written {
             warn!(container = id, %error, "cannot record whether a replica awaits its start");
         }
@@ -145,9 +143,10 @@ impl Store {
 pub(super) fn read(directory: &Path, id: &str) -> io::Result<Snapshot> {
     let bytes = fs::read(directory.join(format!("{id}.json")))?;
     let snapshot = Snapshot::new(serde_json::from_slice(&bytes)?);
-    match snapshot.id == id && !snapshot.image.is_empty() {
-        true => Ok(snapshot),
-        false => Err(io::Error::other("the file does not describe that container")),
+    if snapshot.id == id && !snapshot.image.is_empty() {
+        Ok(snapshot)
+    } else {
+        Err(io::Error::other("the file does not describe that container"))
     }
 }
 

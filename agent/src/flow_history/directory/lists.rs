@@ -22,9 +22,10 @@ impl<'a> Directory<'a> {
         name: Option<String>,
     ) -> Resolution {
         let state = self.state;
-        let name = match desired::is_uplink(state, server) {
-            true => Some(dns::HOST_NAMES[0].to_owned()),
-            false => name.filter(|_| External::may_be_at(server)),
+        let name = if desired::is_uplink(state, server) {
+            Some(dns::HOST_NAMES[0].to_owned())
+        } else {
+            name.filter(|_| External::may_be_at(server))
         };
         edge.outbound_host = name.clone().or_else(|| Some(server.to_string()));
         let endpoints: Vec<_> = own.iter().map(|(endpoint, _)| *endpoint).collect();

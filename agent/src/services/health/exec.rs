@@ -87,11 +87,10 @@ impl Executors {
             }
             ExecContext::Process(process) => {
                 let socket = sandbox::check_socket(&self.run_dir, process.pid);
-                match socket.exists() {
-                    true => Some(Executor::Run(socket)),
-                    false => Container::from_init_process(&self.docker, process)
-                        .await
-                        .map(Executor::Docker),
+                if socket.exists() {
+                    Some(Executor::Run(socket))
+                } else {
+                    Container::from_init_process(&self.docker, process).await.map(Executor::Docker)
                 }
             }
             ExecContext::Unknown => None,

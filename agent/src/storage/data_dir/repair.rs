@@ -63,9 +63,10 @@ impl DataDir {
         };
         let verified = stored.as_ref().map(AdmissionChain::verify);
         if let Some(Ok(verified)) = verified {
-            return match key.is_some_and(|key| key.public() == verified.key) {
-                true => Ok(stored),
-                false => Err(self.lost_key()),
+            return if key.is_some_and(|key| key.public() == verified.key) {
+                Ok(stored)
+            } else {
+                Err(self.lost_key())
             };
         }
         let is_damaged = is_damaged || verified.is_some();

@@ -330,9 +330,12 @@ async fn supply_managers(
 fn read_key(path: &Path) -> Result<String, Failure> {
     let is_key = |word: &str| recovery::decode_public(word).is_some();
     let name = path.display().to_string();
-    let failure = || match is_key(&name) {
-        true => Failure::new("--recovery-key takes the name of the key's file, not the key"),
-        false => Failure::new(format!("cannot read the recovery key in {name}")),
+    let failure = || {
+        if is_key(&name) {
+            Failure::new("--recovery-key takes the name of the key's file, not the key")
+        } else {
+            Failure::new(format!("cannot read the recovery key in {name}"))
+        }
     };
     let text = api::encoding::read(path).map_err(|error| failure().because_of(error))?;
     let key = api::secret::find(&text, is_key).map_err(|error| failure().because_of(error))?;

@@ -42,9 +42,10 @@ pub(super) async fn run(client: &Client, args: UpdateArgs, io: &mut Io<'_>) -> a
     let UpdateArgs { node, label_add, label_rm, availability, ssh, format } = args;
     let add = label_add.into_iter().collect();
     let labels = NodeLabelsRequest { add, remove: label_rm.into_iter().collect() };
-    let mut node = match labels.add.is_empty() && labels.remove.is_empty() {
-        true => find(&client.nodes().await?, &node)?.clone(),
-        false => client.label_node(&node, &labels).await?,
+    let mut node = if labels.add.is_empty() && labels.remove.is_empty() {
+        find(&client.nodes().await?, &node)?.clone()
+    } else {
+        client.label_node(&node, &labels).await?
     };
     match availability {
         None => {}

@@ -115,12 +115,15 @@ fn probes(pairs: &[Pair]) -> String {
         for result in rows(pair) {
             let quality = result.quality();
             let paths = result.ipv4.iter().chain(&result.ipv6);
-            let mtu =
-                paths.min_by_key(|path| (path.whole, path.mtu)).map(|path| match path.whole {
-                    true => path.mtu.to_string(),
-                    false if quality.is_some_and(|quality| quality.is_lossy()) => "unknown".into(),
-                    false => format!("{} fails", path.mtu),
-                });
+            let mtu = paths.min_by_key(|path| (path.whole, path.mtu)).map(|path| {
+                if path.whole {
+                    path.mtu.to_string()
+                } else if quality.is_some_and(|quality| quality.is_lossy()) {
+                    "unknown".into()
+                } else {
+                    format!("{} fails", path.mtu)
+                }
+            });
             let unless_skipped = |skipped: &Option<String>, cell: String| match skipped {
                 Some(_) => "skipped".into(),
                 None => cell,

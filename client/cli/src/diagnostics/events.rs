@@ -43,10 +43,13 @@ pub(crate) async fn events(
     check_period(since, until)?;
     let filter = EventQuery { subject, name, ..EventQuery::default() };
     let has_history = since.is_some() || until.is_some();
-    let print = |events: Vec<Event>, io: &mut Io<'_>| match json {
-        true => events.iter().try_for_each(|event| io.json_line(event)),
-        false => (one_per_change(events).iter())
-            .try_for_each(|event| io.answer(&format!("{}\n", line(event, has_history)))),
+    let print = |events: Vec<Event>, io: &mut Io<'_>| {
+        if json {
+            events.iter().try_for_each(|event| io.json_line(event))
+        } else {
+            (one_per_change(events).iter())
+                .try_for_each(|event| io.answer(&format!("{}\n", line(event, has_history))))
+        }
     };
     // Subscribing first leaves no gap between the history and the stream.
     let stream = if follow || !has_history { Some(client.events().await?) } else { None };

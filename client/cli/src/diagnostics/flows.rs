@@ -67,10 +67,9 @@ async fn follow(
 ) -> anyhow::Result<u8> {
     let print = |mut edges: Vec<FlowEdge>, io: &mut Io<'_>| {
         edges.sort_by_key(|edge| edge.last_unix_ms);
-        edges.iter().try_for_each(|edge| match json {
-            true => io.json_line(edge),
-            false => io.answer(&line(edge)),
-        })
+        edges
+            .iter()
+            .try_for_each(|edge| if json { io.json_line(edge) } else { io.answer(&line(edge)) })
     };
     if query.since_seconds.is_some() {
         print(client.flows(&query).await?.edges, io)?;
@@ -179,9 +178,10 @@ fn no_flows(query: &FlowQuery) -> String {
     let from = optional(query.from.as_ref().map(|from| format!(" from {from}")));
     let to = optional(query.to.as_ref().map(|to| format!(" to {to}")));
     let window = query.since_seconds.map(|seconds| format!(" in the last {}", span(seconds)));
-    let hint = match *query == FlowQuery::default() {
-        true => "To wait for traffic, run `overlayd flows --follow`.",
-        false => "`overlayd flows` without flags shows the whole history.",
+    let hint = if *query == FlowQuery::default() {
+        "To wait for traffic, run `overlayd flows --follow`."
+    } else {
+        "`overlayd flows` without flags shows the whole history."
     };
     format!("No {kind}{from}{to}{}. {hint}\n", optional(window))
 }

@@ -29,10 +29,8 @@ pub(crate) async fn status(
     args: StatusArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let status = match args.local {
-        true => client.status().await?,
-        false => cluster_status(client, io).await?,
-    };
+    let status =
+        if args.local { client.status().await? } else { cluster_status(client, io).await? };
     let printed = args.format.print(&status, render, io);
     // Evaluate the check before returning a print error. A closed pipe counts as success, and must
     // not hide a failed check.

@@ -9,9 +9,10 @@ pub(super) fn apply(command: Command, path: &str) -> Command {
     let own = EXAMPLES.iter().filter(|example| **example == path || example.starts_with(&prefix));
     let lines: String = own.map(|example| format!("\n  overlayd {example}")).collect();
     let header = *command.get_styles().get_header();
-    let command = match lines.is_empty() || command.has_subcommands() {
-        true => command,
-        false => command.after_help(format!("{header}Examples:{header:#}{lines}")),
+    let command = if lines.is_empty() || command.has_subcommands() {
+        command
+    } else {
+        command.after_help(format!("{header}Examples:{header:#}{lines}"))
     };
     command.mut_subcommands(|sub| {
         let path = format!("{prefix}{}", sub.get_name());

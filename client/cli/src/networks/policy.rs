@@ -188,13 +188,10 @@ pub(crate) async fn run(
         }
         PolicyCommand::Isolate { network, undo } => {
             client.isolate(&network, &SettingRequest { undo }).await?;
-            let text = match undo {
-                false => {
-                    "is isolated: traffic is denied unless a policy allows it. See `overlayd policy ls`"
-                }
-                true => {
-                    "is not isolated: traffic is allowed, except to endpoints that a policy targets"
-                }
+            let text = if undo {
+                "is not isolated: traffic is allowed, except to endpoints that a policy targets"
+            } else {
+                "is isolated: traffic is denied unless a policy allows it. See `overlayd policy ls`"
             };
             io.answer(&format!("Network {network} {text}.\n"))?;
             Ok(0)
@@ -252,9 +249,10 @@ fn print_created(policy: &Policy, format: ListFormat, io: &mut Io<'_>) -> anyhow
 
 fn allowed(policy: &Policy) -> String {
     let Policy { from, to, network, .. } = policy;
-    let at = match policy.ports.is_empty() {
-        true => String::new(),
-        false => format!(" on {}", list(&policy.ports)),
+    let at = if policy.ports.is_empty() {
+        String::new()
+    } else {
+        format!(" on {}", list(&policy.ports))
     };
     let entries = |list: &[String]| if list.is_empty() { "none".into() } else { some_of(list) };
     if let Some(list) = policy.allow_to.as_deref().map(entries) {

@@ -40,9 +40,10 @@ pub(crate) async fn run(
     require_manager(client, "image prune").await?;
     let ssh = ssh.into_options(client);
     let report = deploy::prune_images(client, &ssh, dry_run, Output(&printer(io, || ()))).await?;
-    match json {
-        true => io.json(&report)?,
-        false => io.answer(&render(&report.images, dry_run))?,
+    if json {
+        io.json(&report)?
+    } else {
+        io.answer(&render(&report.images, dry_run))?
     }
     if report.failed_nodes.is_empty() {
         return Ok(0);

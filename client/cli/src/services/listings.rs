@@ -106,9 +106,10 @@ impl FormatArgs {
         items: &[T],
         io: &mut Io<'_>,
     ) -> anyhow::Result<u8> {
-        match self.json {
-            true => io.json(&items).map(|()| 0),
-            false => self.print_text(fields, columns, items, io),
+        if self.json {
+            io.json(&items).map(|()| 0)
+        } else {
+            self.print_text(fields, columns, items, io)
         }
     }
 

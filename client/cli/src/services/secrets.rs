@@ -111,19 +111,12 @@ pub(crate) async fn run(
             objects.retain(|object| object.kind == kind && matches(object, &filter));
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             let format = if quiet { "{{.ID}}" } else { &format };
-            match json {
-                true => io.json(&Value::from_iter(objects.iter().map(details)))?,
-                false => {
-                    let columns = ["ID", "Name", "CreatedAt"];
-                    let labels = |object: &StoredObject| object.labels.clone();
-                    io.answer(&render_with_labels(
-                        format,
-                        &FIELDS,
-                        &columns,
-                        &objects,
-                        Some(labels),
-                    )?)?
-                }
+            if json {
+                io.json(&Value::from_iter(objects.iter().map(details)))?
+            } else {
+                let columns = ["ID", "Name", "CreatedAt"];
+                let labels = |object: &StoredObject| object.labels.clone();
+                io.answer(&render_with_labels(format, &FIELDS, &columns, &objects, Some(labels))?)?
             }
         }
         StoreCommand::Inspect(NamesArgs { names, ssh }) => {
@@ -166,10 +159,14 @@ async fn with_store<T>(
 fn read(kind: ObjectKind, file: &Path) -> Result<Vec<u8>, Failure> {
     let limit = kind.max_bytes() as u64 + 1;
     let mut value = Vec::new();
-    let result = match file == Path::new("-") {
-        true if io::stdin().is_terminal() => Err(io::Error::other("standard input is a terminal")),
-        true => io::stdin().take(limit).read_to_end(&mut value),
-        false => File::open(file).and_then(|file| file.take(limit).read_to_end(&mut value)),
+    let result = if file == Path::new("-") {
+        if io::stdin().is_terminal() {
+            Err(io::Error::other("standard input is a terminal"))
+        } else {
+            io::stdin().take(limit).read_to_end(&mut value)
+        }
+    } else {
+        File::open(file).and_then(|file| file.take(limit).read_to_end(&mut value))
     };
     result.map(|_| value).map_err(|error| {
         Failure::new(format!("cannot read the value of the {kind}")).because(&error).hint(format!(

@@ -52,9 +52,10 @@ pub fn reader_is_gone(error: &anyhow::Error) -> bool {
 fn json_text(json: &str) -> String {
     let mut text = String::with_capacity(json.len() + 1);
     for c in json.chars() {
-        match is_terminal_control(c) && c != '\n' {
-            true => text.push_str(&format!("\\u{:04x}", u32::from(c))),
-            false => text.push(c),
+        if is_terminal_control(c) && c != '\n' {
+            text.push_str(&format!("\\u{:04x}", u32::from(c)))
+        } else {
+            text.push(c)
         }
     }
     text + "\n"

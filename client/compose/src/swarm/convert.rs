@@ -209,9 +209,10 @@ fn capabilities(service: &mut Node) {
     let [added, dropped] = ["cap_add", "cap_drop"].map(|key| {
         let listed = service.get(key).into_iter().flat_map(Node::items).filter_map(Node::scalar);
         let names = listed.map(|name| name.trim().to_uppercase()).filter(|name| name != "RESET");
-        match names.clone().any(|name| name == "ALL") {
-            true => BTreeSet::from(["ALL".to_owned()]),
-            false => names.map(|name| format!("CAP_{}", name.trim_start_matches("CAP_"))).collect(),
+        if names.clone().any(|name| name == "ALL") {
+            BTreeSet::from(["ALL".to_owned()])
+        } else {
+            names.map(|name| format!("CAP_{}", name.trim_start_matches("CAP_"))).collect()
         }
     });
     for (key, names) in [("cap_drop", &dropped - &added), ("cap_add", added)] {

@@ -132,9 +132,10 @@ fn volume(Entry { key, node: volume, .. }: &mut Entry, stack: &str, findings: &m
 
 /// Keeps the keys of a secret or config that decide its content.
 fn stored(Entry { key, place, node: definition }: &mut Entry, findings: &mut Findings) {
-    let kept: &[&str] = match definition.is_true("external") {
-        true => &["external", "name"],
-        false => &["file", "driver", "template_driver"],
+    let kept: &[&str] = if definition.is_true("external") {
+        &["external", "name"]
+    } else {
+        &["file", "driver", "template_driver"]
     };
     definition.retain(|entry| kept.contains(&entry.key.as_str()));
     if definition.entries().is_empty() {

@@ -95,9 +95,12 @@ impl ApiTunnel {
     }
 
     async fn master(&self) -> Result<Arc<Master>, ClientError> {
-        self.manager.master().await.map_err(|error| match self.manager.was_reached() {
-            true => self.lost(&error),
-            false => self.permanent(login_failure(self.manager.url(), &error.to_string())),
+        self.manager.master().await.map_err(|error| {
+            if self.manager.was_reached() {
+                self.lost(&error)
+            } else {
+                self.permanent(login_failure(self.manager.url(), &error.to_string()))
+            }
         })
     }
 

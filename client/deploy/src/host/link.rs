@@ -155,10 +155,12 @@ impl Link {
     pub(super) async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
         let transport = self.transport().await?;
         within(RESPONSE_TIMEOUT, transport.start(operation)).await.map_err(|error| {
-            match is_session_refused(&error) {
-                true => io::Error::new(io::ErrorKind::ResourceBusy, error),
-                false if is_refusal(&error) => error,
-                false => io::Error::new(io::ErrorKind::ConnectionAborted, error),
+            if is_session_refused(&error) {
+                io::Error::new(io::ErrorKind::ResourceBusy, error)
+            } else if is_refusal(&error) {
+                error
+            } else {
+                io::Error::new(io::ErrorKind::ConnectionAborted, error)
             }
         })
     }

@@ -157,9 +157,10 @@ impl Master {
         command.args(["-F", "/dev/null", "-S"]).arg(self.directory.join("socket"));
         command.args(["-O", "forward", "-L", specification, "master"]);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
-        match output.status.success() {
-            true => Ok(()),
-            false => Err(io::Error::other(tail(&output.stderr[..]).await?)),
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(tail(&output.stderr[..]).await?))
         }
     }
 

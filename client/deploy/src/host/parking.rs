@@ -73,9 +73,10 @@ impl Host {
 
     /// Finishes the parking or the restoration of a container that is half parked.
     pub(crate) async fn finish_parking(&self, container: &Container) -> Result<(), Failure> {
-        match container.parked {
-            true => self.park(container).await,
-            false => self.unpark(container, false).await.map(drop),
+        if container.parked {
+            self.park(container).await
+        } else {
+            self.unpark(container, false).await.map(drop)
         }
     }
 

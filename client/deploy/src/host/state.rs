@@ -111,9 +111,10 @@ impl Host {
 
     /// The base of relative mounts if the host lacks the project directory.
     pub(super) fn default_base(&self) -> String {
-        match self.shared.get().is_some_and(|shared| shared.has_personal_data) {
-            true => format!("{}/{}/{DEFAULT_BASE}", self.personal_directory(), self.project),
-            false => self.state_path(DEFAULT_BASE),
+        if self.shared.get().is_some_and(|shared| shared.has_personal_data) {
+            format!("{}/{}/{DEFAULT_BASE}", self.personal_directory(), self.project)
+        } else {
+            self.state_path(DEFAULT_BASE)
         }
     }
 

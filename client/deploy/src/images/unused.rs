@@ -116,9 +116,10 @@ pub(crate) async fn remove(host: &Host, id: &str) -> Result<bool, Failure> {
     let Err(error) = host.change(&remove, &[]).await else {
         return Ok(true);
     };
-    match DockerError::ImageInUse.matches(&error) {
-        true => Ok(false),
-        false => Err(host.cannot(&format!("remove the image {id:.19}"))(error)),
+    if DockerError::ImageInUse.matches(&error) {
+        Ok(false)
+    } else {
+        Err(host.cannot(&format!("remove the image {id:.19}"))(error))
     }
 }
 

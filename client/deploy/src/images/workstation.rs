@@ -64,9 +64,12 @@ impl Workstation<'_> {
             absent => return without_own(search, absent.err()).await,
         };
         let remarks = RefCell::new(Vec::new());
-        let hold = |line: &str| match line.starts_with("notice:") || line.starts_with("warning:") {
-            true => remarks.borrow_mut().push(line.to_owned()),
-            false => (search.report)(line),
+        let hold = |line: &str| {
+            if line.starts_with("notice:") || line.starts_with("warning:") {
+                remarks.borrow_mut().push(line.to_owned())
+            } else {
+                (search.report)(line)
+            }
         };
         let theirs = Search { report: &hold, ..*search }.choose().await?;
         let verdict = judge(service, &own, theirs.as_ref());
@@ -189,9 +192,10 @@ fn judge(service: &Service, own: &LocalImage, theirs: Option<&Choice>) -> Verdic
     if image.identity.is_empty() || name.contains('@') {
         Verdict::Ignore
     } else if !is_pulled && !is_from_registry {
-        match is_same || !is_older {
-            true => Verdict::Deploy,
-            false => Verdict::Warn("this machine's is older; build or tag it again to deploy it"),
+        if is_same || !is_older {
+            Verdict::Deploy
+        } else {
+            Verdict::Warn("this machine's is older; build or tag it again to deploy it")
         }
     } else if is_same || is_older || has_digest(&own.stored, image.digest.as_deref()) {
         Verdict::Ignore

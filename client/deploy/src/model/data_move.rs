@@ -92,15 +92,21 @@ impl DataMove {
             .iter()
             .rev()
             .map(|old| format!("{}: stop {} on {from}", old.service, old.name));
-        let copies = self.copied.iter().map(|name| match self.before.is_old(to, name) {
-            true => format!("{name}: delete the old copy on {to}, and copy from {from} to {to}"),
-            false => format!("{name}: copy from {from} to {to}"),
+        let copies = self.copied.iter().map(|name| {
+            if self.before.is_old(to, name) {
+                format!("{name}: delete the old copy on {to}, and copy from {from} to {to}")
+            } else {
+                format!("{name}: copy from {from} to {to}")
+            }
         });
-        let adoptions = self.adopted.iter().map(|name| match self.before.is_stale(to, name) {
-            true => format!(
-                "{name}: adopt the copy on {to}, although it is marked as old or incomplete"
-            ),
-            false => format!("{name}: adopt the copy on {to}"),
+        let adoptions = self.adopted.iter().map(|name| {
+            if self.before.is_stale(to, name) {
+                format!(
+                    "{name}: adopt the copy on {to}, although it is marked as old or incomplete"
+                )
+            } else {
+                format!("{name}: adopt the copy on {to}")
+            }
         });
         stops.chain(copies).chain(adoptions).collect()
     }

@@ -43,9 +43,10 @@ impl SocketMount {
 
     /// The line in the plan.
     pub(crate) fn describe(&self) -> String {
-        let scope = match self.is_swarm() {
-            true => "with Swarm's API".to_owned(),
-            false => format!("of network {}", self.socket),
+        let scope = if self.is_swarm() {
+            "with Swarm's API".to_owned()
+        } else {
+            format!("of network {}", self.socket)
         };
         format!("mount the read-only discovery socket {scope} instead of Docker's")
     }

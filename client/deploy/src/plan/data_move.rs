@@ -39,9 +39,12 @@ pub(crate) fn group(
     let subject = options.subject.as_str();
     let is_volume =
         all.iter().any(|of| mounts_volume(of, subject, &options.to, possible_slots(of)));
-    let mut members = Vec::from_iter(all.iter().filter(|of| match is_volume {
-        true => mounts_volume(of, subject, &options.to, possible_slots(of)),
-        false => format!("{}_{}", project.name, of.key).eq_ignore_ascii_case(subject),
+    let mut members = Vec::from_iter(all.iter().filter(|of| {
+        if is_volume {
+            mounts_volume(of, subject, &options.to, possible_slots(of))
+        } else {
+            format!("{}_{}", project.name, of.key).eq_ignore_ascii_case(subject)
+        }
     }));
     if members.is_empty() {
         return Err(Failure::new(format!(
@@ -141,9 +144,10 @@ pub(crate) fn plan(
     let to = &options.to;
     let from = group.from.as_ref().unwrap_or(to);
     if let Some(node) = [from, to].into_iter().find(|node| world.is_down(node)) {
-        let alternative = match group.from.as_ref() == Some(node) {
-            true => format!("give up its data with `overlayd node rm {node}`"),
-            false => "choose another node".into(),
+        let alternative = if group.from.as_ref() == Some(node) {
+            format!("give up its data with `overlayd node rm {node}`")
+        } else {
+            "choose another node".into()
         };
         return Err(Failure::new(format!(
             "cannot move {}, because {node} is down",
@@ -203,11 +207,10 @@ fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
     // A completed job stays placed on a node that its data has left.
     let is_placed = service.kind == Kind::Server && of.recorded(to) > 0;
     if is_placed || of.containers.iter().any(|own| own.node == to) {
-        let hint = match service.deploy.global {
-            true => {
-                "first deploy this global service without the mount, or constrain it to its node"
-            }
-            false => "choose another node",
+        let hint = if service.deploy.global {
+            "first deploy this global service without the mount, or constrain it to its node"
+        } else {
+            "choose another node"
         };
         return Err(failure.because_of("it has a replica there").hint(hint));
     }

@@ -186,9 +186,10 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
             known.contains(node) && !names_task(path)
         }
     });
-    let start = match has_copy {
-        true => format!("starts with the copy on {node}, which may be empty or outdated"),
-        false => format!("starts empty on {node}"),
+    let start = if has_copy {
+        format!("starts with the copy on {node}, which may be empty or outdated")
+    } else {
+        format!("starts empty on {node}")
     };
     let verb = if lost.len() == 1 { "was" } else { "were" };
     Some(format!(

@@ -12,9 +12,8 @@ const MIN_ID_CHARS: usize = 8;
 /// The nodes that may run a service, including those that are down or drained.
 pub(crate) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> {
     // A name such as `db` can also be the start of another node's ID.
-    let is_named = |node: &Node, word: &str| match world.nodes.contains_key(word) {
-        true => node.name == word,
-        false => node.id.starts_with(word),
+    let is_named = |node: &Node, word: &str| {
+        if world.nodes.contains_key(word) { node.name == word } else { node.id.starts_with(word) }
     };
     let all = world.nodes.values();
     all.filter(|node| {

@@ -185,9 +185,10 @@ impl<'a> Observed<'a> {
 
     /// The most replica slots that one node may have.
     pub(super) fn cap(&self) -> usize {
-        match self.service.deploy.global || self.service.exclusive.is_some() {
-            true => 1,
-            false => self.service.deploy.max_per_node.map_or(usize::MAX, |most| most as usize),
+        if self.service.deploy.global || self.service.exclusive.is_some() {
+            1
+        } else {
+            self.service.deploy.max_per_node.map_or(usize::MAX, |most| most as usize)
         }
     }
 }

@@ -561,10 +561,14 @@ fn check_data_stays(
     slot_nodes: &SlotNodes<'_>,
 ) -> Result<(), Failure> {
     let filled = kept.iter().filter(|replica| !replica.is_vacant()).count();
-    let is_needed = |replica: &&ReplicaSlot<'_>| match replica.is_vacant() {
-        _ if slots::has_data(replica, slot_nodes) => true,
-        true => kept.len() < of.replicas() && (kept.is_empty() || of.recorded(replica.node) > 0),
-        false => filled < of.replicas(),
+    let is_needed = |replica: &&ReplicaSlot<'_>| {
+        if slots::has_data(replica, slot_nodes) {
+            true
+        } else if replica.is_vacant() {
+            kept.len() < of.replicas() && (kept.is_empty() || of.recorded(replica.node) > 0)
+        } else {
+            filled < of.replicas()
+        }
     };
     let Some(ReplicaSlot { node, .. }) = lost.iter().find(is_needed) else { return Ok(()) };
     let key = of.key;

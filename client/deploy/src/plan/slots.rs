@@ -56,9 +56,10 @@ pub(super) fn next_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTr
     let nodes = with_data(of).unwrap_or_default();
     let entries = replicas.iter().filter_map(|replica| {
         let slot = replica.slot?;
-        let rank = match has_data(replica, &nodes) {
-            true => before.get(&slot).copied().unwrap_or(first_free),
-            false => first_free.saturating_add(1),
+        let rank = if has_data(replica, &nodes) {
+            before.get(&slot).copied().unwrap_or(first_free)
+        } else {
+            first_free.saturating_add(1)
         };
         Some((format!("{RANK_PREFIX}{slot}"), rank))
     });

@@ -158,9 +158,10 @@ fn restart_obstacle(service: &Service, project: &Project) -> Option<Obstacle> {
 /// Lists the mounts with data. The files do not show those that the image declares.
 fn describe_data(service: &Service) -> String {
     let mounts = service.data_mounts().map(|mount| {
-        match service.settings().volumes.iter().any(|entry| entry.target == mount.target) {
-            true => mount.to_string(),
-            false => format!("its image's VOLUME {}", escape_untrusted(&mount.target)),
+        if service.settings().volumes.iter().any(|entry| entry.target == mount.target) {
+            mount.to_string()
+        } else {
+            format!("its image's VOLUME {}", escape_untrusted(&mount.target))
         }
     });
     some_of(&Vec::from_iter(mounts))
@@ -211,9 +212,10 @@ fn check_targets(service: &Service) -> Result<(), Failure> {
         let key = &service.key;
         let targets = escape_untrusted(&some_of(&Vec::from_iter(&targets)));
         let message = format!("{key} lists {path} as `{list}`, but has no mount at that path");
-        return Err(Failure::new(message).hint(match targets.is_empty() {
-            true => format!("add the mount to `volumes`, or remove `x-overlayd.{list}`"),
-            false => format!("use the mount's path in the container: {targets}"),
+        return Err(Failure::new(message).hint(if targets.is_empty() {
+            format!("add the mount to `volumes`, or remove `x-overlayd.{list}`")
+        } else {
+            format!("use the mount's path in the container: {targets}")
         }));
     }
     Ok(())

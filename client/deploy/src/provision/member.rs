@@ -52,13 +52,13 @@ impl<'a> Member<'a> {
         level: u16,
     ) -> Result<Self, Failure> {
         let name = &node.name;
-        let shell =
-            node_shell(connector, route, ssh).await.map_err(|failure| match is_down(node) {
-                true => {
-                    failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
-                }
-                false => failure,
-            })?;
+        let shell = node_shell(connector, route, ssh).await.map_err(|failure| {
+            if is_down(node) {
+                failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
+            } else {
+                failure
+            }
+        })?;
         let machine = Machine::inspect(name, shell).await?;
         let status = match machine.status().await {
             Ok(_) => membership::settled_status(&machine).await.ok(),

@@ -202,11 +202,10 @@ async fn open(location: &str, name: &str, max_bytes: u64) -> io::Result<File> {
         curl.spawn().map_err(|error| io::Error::other(format!("cannot run curl: {error}")))?;
     let file = spool(curl.stdout.take().expect("the output is piped"), max_bytes).await?;
     let result = curl.wait_with_output().await?;
-    match result.status.success() {
-        true => Ok(file),
-        false => {
-            Err(io::Error::other(escape_untrusted(String::from_utf8_lossy(&result.stderr).trim())))
-        }
+    if result.status.success() {
+        Ok(file)
+    } else {
+        Err(io::Error::other(escape_untrusted(String::from_utf8_lossy(&result.stderr).trim())))
     }
 }
 

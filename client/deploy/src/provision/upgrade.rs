@@ -91,10 +91,8 @@ async fn upgrade(
     }
     let mut steps = Vec::new();
     for member in &members {
-        let artifact = match member.has(version) {
-            true => None,
-            false => Some(source.artifact(&member.machine).await?),
-        };
+        let artifact =
+            if member.has(version) { None } else { Some(source.artifact(&member.machine).await?) };
         steps.push(Step { member, artifact });
     }
 

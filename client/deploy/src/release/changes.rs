@@ -64,9 +64,10 @@ fn facts(release: &Manifest, key: &str, deploy: Option<&Deploy>) -> Vec<(&'stati
         let access = if mount.read_only { ":ro" } else { "" };
         let target = clean(mount.target);
         // A relative path differs between checkouts.
-        let path = match deploy?.relative_targets.iter().any(|stated| clean(stated) == target) {
-            true => relative(Path::new(path), &release.directory),
-            false => path.to_owned(),
+        let path = if deploy?.relative_targets.iter().any(|stated| clean(stated) == target) {
+            relative(Path::new(path), &release.directory)
+        } else {
+            path.to_owned()
         };
         Some(Value::from(path + access))
     });

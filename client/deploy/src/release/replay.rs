@@ -380,10 +380,8 @@ fn may_have_completed(service: &Service, world: &World) -> bool {
     let present = world.all_containers().filter(|container| container.service == service.key);
     let backends = world.backends.get(&service.key).into_iter().flatten();
     let cut_off = backends.filter(|(node, _)| world.is_down(node)).flat_map(|(_, ids)| ids);
-    let wanted = match service.deploy.global {
-        true => record.nodes.len(),
-        false => service.deploy.replicas as usize,
-    };
+    let wanted =
+        if service.deploy.global { record.nodes.len() } else { service.deploy.replicas as usize };
     service.kind == Kind::MayExit
         && record.job_versions.is_empty()
         && present.count() + cut_off.count() < wanted

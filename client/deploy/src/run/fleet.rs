@@ -188,10 +188,14 @@ impl Fleet {
             }
             let is_local = |node: &&api::types::Node| node.this && is_needed(&node.name);
             let local = self.nodes.iter().find(is_local);
-            let action = match local.is_some_and(|node| self.unusable.contains_key(&node.name)) {
-                true if self.is_remote => "name another manager with -H, and add",
-                true => "run this command on another manager with",
-                false => "add",
+            let action = if local.is_some_and(|node| self.unusable.contains_key(&node.name)) {
+                if self.is_remote {
+                    "name another manager with -H, and add"
+                } else {
+                    "run this command on another manager with"
+                }
+            } else {
+                "add"
             };
             let skip = format!("; to go on without the host, {action} {}", flags.join(" "));
             failure.hint = failure.hint.map(|hint| hint + &skip);

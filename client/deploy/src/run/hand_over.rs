@@ -134,9 +134,10 @@ async fn copy(
             if store.holders(id).await.0.is_empty() {
                 store.add(id, &read_intact(leaving, id).await?).await?;
             }
-            match store.holders(id).await.0.is_empty() {
-                true => Err(Failure::new("no other reachable manager has a verified copy")),
-                false => Ok(()),
+            if store.holders(id).await.0.is_empty() {
+                Err(Failure::new("no other reachable manager has a verified copy"))
+            } else {
+                Ok(())
             }
         };
         failures.extend(verified.await.err());

@@ -101,9 +101,10 @@ pub(crate) async fn load(
     let output = cluster.output;
     let fleet = Fleet::connect(cluster, Some(ssh)).await?;
     let is_rollback = matches!(operation, Operation::Rollback(_));
-    let (world, state) = match is_rollback {
-        true => fleet.observe(cluster, Path::new("/")).await?,
-        false => (World::default(), fleet.records(cluster).await?),
+    let (world, state) = if is_rollback {
+        fleet.observe(cluster, Path::new("/")).await?
+    } else {
+        (World::default(), fleet.records(cluster).await?)
     };
     let store = ReleaseStore(&fleet);
     let mut id = current(project, &state)?;
@@ -197,9 +198,10 @@ fn default_number(
     let unrecorded = match runs::default_target(recorded, &state.releases) {
         Some(DefaultTarget::Resumed(number)) => return Some(number),
         Some(DefaultTarget::Finished(id, run)) => {
-            let role = match runs::is_finished(recorded, id) {
-                true => "the last one that did",
-                false => "the current one",
+            let role = if runs::is_finished(recorded, id) {
+                "the last one that did"
+            } else {
+                "the current one"
             };
             output.notice(&format!(
                 "the last run ({}) did not finish, so release {}, {role}, is restored; --to \

@@ -332,9 +332,10 @@ impl ImageVolumes {
             let mut own = self.0.iter().filter(|finding| finding.key == service.key);
             let finding = own.find(|finding| finding.volume == *volume);
             let verdict = finding.map(|finding| finding.verdict);
-            let is_due = match is_undone {
-                true => fresh.contains_key(target),
-                false => matches!(verdict, Some(Verdict::Renew | Verdict::Finish)),
+            let is_due = if is_undone {
+                fresh.contains_key(target)
+            } else {
+                matches!(verdict, Some(Verdict::Renew | Verdict::Finish))
             };
             if !is_due {
                 continue;

@@ -101,13 +101,13 @@ impl Images {
         if !options.dry_run {
             all(fleet.hosts.iter().map(images::unused::await_prune)).await?;
         }
-        let logins = match options.registry_auth {
-            true => Logins::read(services).await?,
+        let logins = if options.registry_auth {
+            Logins::read(services).await?
+        } else if options.dry_run && !fleet.is_remote {
             // On a manager, the user's login is the host's. With it, a lookup fetches one manifest.
-            false if options.dry_run && !fleet.is_remote => {
-                Logins::read(services).await.unwrap_or_default()
-            }
-            false => Logins::default(),
+            Logins::read(services).await.unwrap_or_default()
+        } else {
+            Logins::default()
         };
         report_moved_names(services, saved, hosts[0], output).await?;
         let mut ranked = services.to_vec();
@@ -238,9 +238,12 @@ impl Images {
         let managers = fleet.hosts.iter().filter(|host| host.is_manager).count();
         let kept = copies.map(async |(image, host)| {
             let report = |line: &str| output.explain(line);
-            let attempt = async || match host.is_manager && image.digest.is_none() {
-                true => self.supply(image, fleet, &report).store(host).await.err(),
-                false => image.protect(host).await.err(),
+            let attempt = async || {
+                if host.is_manager && image.digest.is_none() {
+                    self.supply(image, fleet, &report).store(host).await.err()
+                } else {
+                    image.protect(host).await.err()
+                }
             };
             let mut failure = attempt().await;
             // No other manager can supply a rollback, so the only one gets a second attempt.

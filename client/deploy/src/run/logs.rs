@@ -76,17 +76,16 @@ async fn print_logs(
         .map(|time| time.map(|time| humantime::format_rfc3339_nanos(time).to_string()));
     let query = &LogQuery { services, tail: options.tail, since, until };
     let printer = Printer::new(output, options.timestamps);
-    match options.follow {
-        true => fleet.nodes.iter().for_each(|node| printer.make_room(&node.name)),
-        false => hosts.iter().for_each(|host| printer.make_room(&host.name)),
+    if options.follow {
+        fleet.nodes.iter().for_each(|node| printer.make_room(&node.name))
+    } else {
+        hosts.iter().for_each(|host| printer.make_room(&host.name))
     }
     // Without a cursor, following would resume up to a second too early.
     let has_backlog = !options.follow || options.tail != Some(0);
     let streams = hosts.into_iter().filter(|_| has_backlog).map(async |host| {
-        let stream = match options.previous {
-            true => host.saved_logs(query).await,
-            false => host.logs(query).await,
-        };
+        let stream =
+            if options.previous { host.saved_logs(query).await } else { host.logs(query).await };
         stream.map_err(host.cannot("read the logs")).inspect_err(warn)
     });
     let limit = if options.follow { BACKLOG_TIMEOUT } else { Duration::MAX };
@@ -95,9 +94,10 @@ async fn print_logs(
     if options.follow {
         match follow(&cluster, fleet, &options.ssh, query, &printer, positions).await {}
     }
-    match positions.values().any(|position| position.began.is_some()) {
-        true => Ok(()),
-        false => Err(Failure::new("no host returned its logs").hint("see the warnings above")),
+    if positions.values().any(|position| position.began.is_some()) {
+        Ok(())
+    } else {
+        Err(Failure::new("no host returned its logs").hint("see the warnings above"))
     }
 }
 
@@ -107,14 +107,17 @@ async fn find_logs<'a>(
     fleet: &'a Fleet,
     options: &LogOptions,
 ) -> Result<(Vec<&'a Host>, Vec<String>), Failure> {
-    let listings = fleet.hosts.iter().map(async |host| match options.previous {
-        true => host.services_with_saved_logs().await,
-        false => Ok(host
-            .all_containers()
-            .await?
-            .into_iter()
-            .map(|container| container.service)
-            .collect()),
+    let listings = fleet.hosts.iter().map(async |host| {
+        if options.previous {
+            host.services_with_saved_logs().await
+        } else {
+            Ok(host
+                .all_containers()
+                .await?
+                .into_iter()
+                .map(|container| container.service)
+                .collect())
+        }
     });
     let mut hosts = Vec::new();
     let mut found = BTreeSet::new();
@@ -137,11 +140,10 @@ async fn find_logs<'a>(
     } else {
         let state = cluster.retry(|| cluster.agent.project(project)).await?;
         let command = Advice::for_dialect(state.dialect).deploy_and_save;
-        let hint = match state.releases.is_empty() {
-            true => format!("deploy it with `{command}` to keep the logs of replaced containers"),
-            false => {
-                "a log is saved when a deployment removes its container; omit --previous".to_owned()
-            }
+        let hint = if state.releases.is_empty() {
+            format!("deploy it with `{command}` to keep the logs of replaced containers")
+        } else {
+            "a log is saved when a deployment removes its container; omit --previous".to_owned()
         };
         ("saved logs", hint)
     };

@@ -53,9 +53,10 @@ pub(super) async fn new_mounts(
             if !host.lacks(&there).await.map_err(host.cannot(&format!("look for {there}")))? {
                 continue;
             }
-            let content = match directory.join(path).is_file() {
-                true => "a copy; if the container cannot write to it, change its owner there",
-                false => "an empty directory",
+            let content = if directory.join(path).is_file() {
+                "a copy; if the container cannot write to it, change its owner there"
+            } else {
+                "an empty directory"
             };
             let key = &planned.key;
             notices.push(format!("{key}: {path} is {there} on {node}, and starts as {content}"));

@@ -348,9 +348,10 @@ async fn compose_hashes(
     config: &Value,
     world: &World,
 ) -> Result<BTreeMap<String, String>, Failure> {
-    match world.all_containers().any(|container| container.version.is_none()) {
-        true => config::hashes(shell, project, config).await,
-        false => Ok(BTreeMap::new()),
+    if world.all_containers().any(|container| container.version.is_none()) {
+        config::hashes(shell, project, config).await
+    } else {
+        Ok(BTreeMap::new())
     }
 }
 
@@ -447,9 +448,10 @@ async fn decide_availability(
     stack: &compose::Stack,
     keys: &BTreeSet<String>,
 ) -> Result<(), Failure> {
-    let networks = match project::needs_networks(stack) {
-        true => cluster.retry(|| cluster.agent.networks()).await?,
-        false => Vec::new(),
+    let networks = if project::needs_networks(stack) {
+        cluster.retry(|| cluster.agent.networks()).await?
+    } else {
+        Vec::new()
     };
     keys.iter().for_each(|key| project::apply_default_failover(project, key, stack, &networks));
     keys.iter()

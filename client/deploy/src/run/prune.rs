@@ -84,9 +84,10 @@ async fn prune(
             tags: image.tags.clone(),
             size: image.size.clone(),
         });
-        match dry_run {
-            true => (unused.collect(), Ok(())),
-            false => clean(host, usage, &released, unused.collect()).await,
+        if dry_run {
+            (unused.collect(), Ok(()))
+        } else {
+            clean(host, usage, &released, unused.collect()).await
         }
     });
     let mut report = PruneReport::default();

@@ -89,11 +89,12 @@ pub(super) fn as_backend(
         let reason =
             format!("gets no traffic ({})", backend.reason.as_ref().unwrap_or(&backend.health));
         // Docker's own verdict is read from Docker, because its copy in gossip may be older.
-        return match backend.health() == BackendHealth::Unhealthy
+        return if backend.health() == BackendHealth::Unhealthy
             && matches!(service.health, HealthGate::Check(_))
         {
-            true => Verdict::Failing(reason),
-            false => Verdict::Waiting(reason),
+            Verdict::Failing(reason)
+        } else {
+            Verdict::Waiting(reason)
         };
     }
     Verdict::Ready

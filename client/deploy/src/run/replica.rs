@@ -295,9 +295,10 @@ impl<'a> Replica<'a> {
                     && seen.state == State::Exited(0)
                     && self.may_complete_after(seen.time_to_success()) =>
             {
-                Ok(match run.confirm_completion(container, Some(kind.get())).await? {
-                    true => Verdict::Completed,
-                    false => Verdict::Failed("was stopped, and exited with code 0".into()),
+                Ok(if run.confirm_completion(container, Some(kind.get())).await? {
+                    Verdict::Completed
+                } else {
+                    Verdict::Failed("was stopped, and exited with code 0".into())
                 })
             }
             Ok(seen) => Ok(uptime.judge(&seen, kind.get(), goal.stable, Instant::now())),

@@ -26,9 +26,10 @@ impl Target {
     pub(super) fn select(&self, mut nodes: Vec<Node>) -> Result<Vec<Node>, Failure> {
         let Some(text) = &self.node else { return Ok(nodes) };
         let is_named = |node: &Node| node.name.eq_ignore_ascii_case(text);
-        match nodes.iter().any(is_named) {
-            true => nodes.retain(is_named),
-            false => nodes.retain(|node| node.id.starts_with(text)),
+        if nodes.iter().any(is_named) {
+            nodes.retain(is_named)
+        } else {
+            nodes.retain(|node| node.id.starts_with(text))
         }
         let failure = match nodes.len() {
             1 => return Ok(nodes),

@@ -112,9 +112,12 @@ fn describe(
     } else {
         VolumeState::InUse
     };
-    let services = volume.users.iter().map(|user| match user.service.is_empty() {
-        true => user.name.clone(),
-        false => format!("{}_{}", user.project, user.service),
+    let services = volume.users.iter().map(|user| {
+        if user.service.is_empty() {
+            user.name.clone()
+        } else {
+            format!("{}_{}", user.project, user.service)
+        }
     });
     is_own.then(|| VolumeStatus {
         stack: stack.to_owned(),

@@ -418,9 +418,10 @@ impl Docker {
     }
 
     fn check_name(&self, name: &str) -> Result<(), String> {
-        match self.containers.iter().any(|container| container.name == name) {
-            true => Err(format!("The container name {name} is already in use")),
-            false => Ok(()),
+        if self.containers.iter().any(|container| container.name == name) {
+            Err(format!("The container name {name} is already in use"))
+        } else {
+            Ok(())
         }
     }
 }

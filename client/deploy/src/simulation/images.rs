@@ -37,17 +37,19 @@ pub(super) fn list(docker: &Docker) -> String {
 
 /// Returns `reference` if the host has it. It also stands for the archive of `docker save`.
 pub(super) fn require(docker: &Docker, reference: &str) -> Result<String, String> {
-    match resolves(docker, reference) {
-        true => Ok(reference.to_owned()),
-        false => Err(format!("No such image: {reference}")),
+    if resolves(docker, reference) {
+        Ok(reference.to_owned())
+    } else {
+        Err(format!("No such image: {reference}"))
     }
 }
 
 /// Gives the image a name, which is empty if its archive did not arrive.
 pub(super) fn add_name(docker: &mut Docker, name: &str) {
-    match name.starts_with(TAG_PREFIX) {
-        true => _ = docker.release_tags.insert(name.to_owned()),
-        false => docker.has_image |= !name.is_empty(),
+    if name.starts_with(TAG_PREFIX) {
+        _ = docker.release_tags.insert(name.to_owned())
+    } else {
+        docker.has_image |= !name.is_empty()
     }
 }
 

@@ -191,11 +191,14 @@ pub(super) fn serving_differences(
 
 /// The services of the file that have no working container, or that a host cannot reach.
 pub(super) fn outages(state: &State, file: &File) -> Vec<String> {
-    let works = |key: &str| match state.records().services.contains_key(key) {
-        true => state.hosts.keys().all(|viewer| is_served(state, key, viewer)),
-        false => state
-            .containers()
-            .any(|(_, container)| container.service() == key && container.works(Instant::now())),
+    let works = |key: &str| {
+        if state.records().services.contains_key(key) {
+            state.hosts.keys().all(|viewer| is_served(state, key, viewer))
+        } else {
+            state
+                .containers()
+                .any(|(_, container)| container.service() == key && container.works(Instant::now()))
+        }
     };
     file.services()
         .filter(|(key, _)| !works(key))

@@ -103,9 +103,10 @@ pub(crate) fn resolve(
     let Some(place) = invalid else { return Ok(()) };
     // The value may be a password that happens to contain braces, so it is not shown.
     let failure = Failure::new(format!("{}: cannot expand the template in {place}", service.key));
-    Err(match resolver.inserted_bytes > MAX_INSERTED_BYTES {
-        true => failure.because_of("the labels add more than 1 MiB").hint("use shorter labels"),
-        false => failure.because_of("it has an unknown field or expression").hint(SUPPORTED),
+    Err(if resolver.inserted_bytes > MAX_INSERTED_BYTES {
+        failure.because_of("the labels add more than 1 MiB").hint("use shorter labels")
+    } else {
+        failure.because_of("it has an unknown field or expression").hint(SUPPORTED)
     })
 }
 

@@ -36,9 +36,10 @@ pub(super) fn parse(mut rest: &str) -> Option<Vec<Part<'_>>> {
 
 /// Returns a template that gives `text`, whatever follows it.
 pub(super) fn escape(text: &str) -> String {
-    match text.contains("{{") || text.ends_with('{') {
-        true => text.replace('{', "{{`{`}}"),
-        false => text.to_owned(),
+    if text.contains("{{") || text.ends_with('{') {
+        text.replace('{', "{{`{`}}")
+    } else {
+        text.to_owned()
     }
 }
 

@@ -321,9 +321,10 @@ impl World {
     fn retransmit(&mut self, now: Time, mut flight: Box<Flight>) {
         let at = now + flight.probe_timeout;
         flight.probe_timeout *= 2;
-        match at < flight.deadline {
-            true => self.queue.push(at, Event::Retransmission(flight)),
-            false => self.time_out(&flight),
+        if at < flight.deadline {
+            self.queue.push(at, Event::Retransmission(flight))
+        } else {
+            self.time_out(&flight)
         }
     }
 

@@ -59,9 +59,10 @@ impl Subject for RealHost<'_> {
             drop(stdin);
         }
         let output = child.wait_with_output().expect("the script's output");
-        match output.status.success() {
-            true => Ok(output.stdout),
-            false => Err(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into()),
+        if output.status.success() {
+            Ok(output.stdout)
+        } else {
+            Err(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
         }
     }
 

@@ -227,9 +227,10 @@ impl Model {
                     && !matches!(binding, Binding::Interface(_))
                     && client.networks.contains(&service.oldest_network())
                     && (client.host == host || family == Family::V4);
-                let may_enter = match client.host == host {
-                    true => service.sources.is_none() || client.routes_through(service),
-                    false => is_listed(link.address(client.host, family)),
+                let may_enter = if client.host == host {
+                    service.sources.is_none() || client.routes_through(service)
+                } else {
+                    is_listed(link.address(client.host, family))
                 };
                 (stays_inside || self.may_leave(client, connection), stays_inside || may_enter)
             }

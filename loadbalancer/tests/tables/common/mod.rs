@@ -224,9 +224,10 @@ impl Lab {
         let held = addresses.map(|address| self.hold(client, address, port, 1));
         eventually("both SYNs have arrived", Duration::from_secs(60), || {
             let ports = self.sh(backend, "nft list set inet test ports");
-            match ports.contains("ipv4") && ports.contains("ipv6") {
-                true => Ok(()),
-                false => Err(std::io::Error::other(ports).into()),
+            if ports.contains("ipv4") && ports.contains("ipv6") {
+                Ok(())
+            } else {
+                Err(std::io::Error::other(ports).into())
             }
         })
         .expect("the backend has slots");

@@ -92,9 +92,10 @@ fn join(
     let mut addresses = Vec::with_capacity(listed.len());
     for of_link in listed.chunk_by(|a, b| a.header.index == b.header.index) {
         let link = of_link[0].header.index;
-        match resumed.contains(&link) {
-            true => addresses.extend(read_link(of_link, || dump_link(link))?),
-            false => addresses.extend_from_slice(of_link),
+        if resumed.contains(&link) {
+            addresses.extend(read_link(of_link, || dump_link(link))?)
+        } else {
+            addresses.extend_from_slice(of_link)
         }
     }
     Ok(addresses)

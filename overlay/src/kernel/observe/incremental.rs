@@ -237,9 +237,10 @@ fn is_missing(error: &NetnsError) -> bool {
 fn states(scope: &mut Scope, before: &Intent, current: &Intent) -> (NodeState, NodeState) {
     let [before, current] = scope.narrow([before, current]);
     let desired = NodeState::from_intent(&current);
-    match before == current {
-        true => (desired.clone(), desired),
-        false => (NodeState::from_intent(&before).sharing(&desired), desired),
+    if before == current {
+        (desired.clone(), desired)
+    } else {
+        (NodeState::from_intent(&before).sharing(&desired), desired)
     }
 }
 

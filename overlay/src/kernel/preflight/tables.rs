@@ -84,9 +84,10 @@ pub async fn try_tables(tables: &[(String, Family, Table)]) -> Result<(), Tables
                 NftError::Refused(_) => missing_features(&ns).await,
                 _ => Vec::new(),
             };
-            return Err(match missing.is_empty() {
-                true => TablesError::Rejected(name.clone(), error),
-                false => TablesError::Unsupported(missing, error),
+            return Err(if missing.is_empty() {
+                TablesError::Rejected(name.clone(), error)
+            } else {
+                TablesError::Unsupported(missing, error)
             });
         }
         // Open the socket only after a table has loaded, because opening fails on a kernel without

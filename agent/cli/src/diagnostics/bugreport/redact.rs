@@ -79,9 +79,8 @@ fn event(event: &mut Value) {
         let Some(text) = event.get_mut(field) else { continue };
         // Policies are named by `LABEL=VALUE`. The log truncates text, so a token may be too short
         // for `line` to recognise.
-        map_strings(text, &|s| match is_kept {
-            true => cut_after(s, &["=", "ovl1-"]),
-            false => REDACTED.to_owned(),
+        map_strings(text, &|s| {
+            if is_kept { cut_after(s, &["=", "ovl1-"]) } else { REDACTED.to_owned() }
         });
     }
 }

@@ -97,14 +97,16 @@ impl Usage {
         outer.retain(|(link, _)| link != "docker0");
         let has_ipv6 =
             |side: &[(String, ipnet::IpNet)]| side.iter().any(|(_, a)| a.addr().is_ipv6());
-        let network_has_ipv6 = match is_known {
-            true => networks.iter().flat_map(|n| &n.subnets).any(|subnet| subnet.addr().is_ipv6()),
-            false => has_ipv6(&inner),
+        let network_has_ipv6 = if is_known {
+            networks.iter().flat_map(|n| &n.subnets).any(|subnet| subnet.addr().is_ipv6())
+        } else {
+            has_ipv6(&inner)
         };
         Self {
-            outbound: match is_known {
-                true => networks.iter().any(|network| !network.internal),
-                false => !ours.uplinks.is_empty(),
+            outbound: if is_known {
+                networks.iter().any(|network| !network.internal)
+            } else {
+                !ours.uplinks.is_empty()
             },
             published,
             ipv6: network_has_ipv6 && has_ipv6(&outer),

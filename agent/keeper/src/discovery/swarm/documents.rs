@@ -8,9 +8,10 @@ use types::spec::PublishMode;
 
 /// An item of `GET /services`, with these labels.
 pub(super) fn service(id: &str, service: &Service, labels: &BTreeMap<String, String>) -> Value {
-    let mode = match service.is_global {
-        false => json!({"Replicated": {"Replicas": service.replicas}}),
-        true => json!({"Global": {}}),
+    let mode = if service.is_global {
+        json!({"Global": {}})
+    } else {
+        json!({"Replicated": {"Replicas": service.replicas}})
     };
     let ports: Value = service.ports.iter().map(port).collect();
     let endpoint = json!({"Mode": if service.is_dnsrr { "dnsrr" } else { "vip" }, "Ports": ports});

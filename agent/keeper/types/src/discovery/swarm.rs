@@ -50,9 +50,10 @@ pub struct Service {
 impl Service {
     /// The name of one of its tasks, which is also that of the task's container.
     pub fn task_name(&self, task: &Task) -> String {
-        match self.is_global {
-            false => format!("{}.{}.{}", self.name, task.slot, task.id),
-            true => format!("{}.{}.{}", self.name, task.node, task.id),
+        if self.is_global {
+            format!("{}.{}.{}", self.name, task.node, task.id)
+        } else {
+            format!("{}.{}.{}", self.name, task.slot, task.id)
         }
     }
 

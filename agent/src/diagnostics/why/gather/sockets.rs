@@ -123,9 +123,10 @@ async fn handshake(
         drop(socket);
         begun.elapsed()
     };
-    match tokio::task::spawn_blocking(close).await? < LINGER.mul_f32(0.95) {
-        true => Ok(took),
-        false => Err(io::Error::other(STALLED)),
+    if tokio::task::spawn_blocking(close).await? < LINGER.mul_f32(0.95) {
+        Ok(took)
+    } else {
+        Err(io::Error::other(STALLED))
     }
 }
 

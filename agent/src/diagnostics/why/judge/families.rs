@@ -6,10 +6,8 @@ use crate::diagnostics::why::finding::{Finding, Stage};
 /// A family that fails at once beside a working one is a warning, because most clients then try the
 /// other. One that times out is a failure, because they hang.
 pub(in crate::diagnostics::why) fn both_families(ipv4: Diagnosis, ipv6: Diagnosis) -> Diagnosis {
-    let (mut shown, mut other, family) = match ipv6.works && !ipv4.works {
-        true => (ipv6, ipv4, "IPv4"),
-        false => (ipv4, ipv6, "IPv6"),
-    };
+    let (mut shown, mut other, family) =
+        if ipv6.works && !ipv4.works { (ipv6, ipv4, "IPv4") } else { (ipv4, ipv6, "IPv6") };
     if shown.stages.iter().any(Finding::has_failed) {
         return shown;
     }

@@ -42,9 +42,10 @@ impl Judge<'_> {
             self.input_chains().into_iter().chain(self.forward_chains()).chain(self.traced_rules());
         let is_physical = self.path.network.is_some() && self.overlay_network().is_none();
         Finding::worst(findings).unwrap_or_else(|| {
-            match is_physical || self.path.servers.is_empty() {
-                true => Stage::Firewall.not_checked("overlayd does not forward this path"),
-                false => Stage::Firewall.ok("no host's firewall is on this path"),
+            if is_physical || self.path.servers.is_empty() {
+                Stage::Firewall.not_checked("overlayd does not forward this path")
+            } else {
+                Stage::Firewall.ok("no host's firewall is on this path")
             }
         })
     }
@@ -110,9 +111,10 @@ impl Judge<'_> {
         let command = untrusted(command);
         // If a worker supplied the command, the hint says so, because the operator would run it as
         // root.
-        let hint = match self.state.is_manager(node) {
-            true => format!("On {host}: {command}"),
-            false => format!("The worker {host} suggests for itself: {command}"),
+        let hint = if self.state.is_manager(node) {
+            format!("On {host}: {command}")
+        } else {
+            format!("The worker {host} suggests for itself: {command}")
         };
         Stage::Firewall.fail(format!("{} on {host} drops {traffic}", untrusted(chain)), hint)
     }

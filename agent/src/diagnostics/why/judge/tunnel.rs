@@ -127,20 +127,23 @@ impl Judge<'_> {
         let measured = near.quality.map_or_else(|| millis(micros), |quality| quality.to_string());
         let works = format!("{here} to {there} and back{via}, {encryption}, {measured}");
         let is_mild = near.quality.is_some_and(|quality| quality.lost < quality.sent / 10);
-        let tunnel = match self.facts.host(origin).is_ok_and(|host| host.avoided.contains(&peer)) {
-            _ if near.quality.is_some_and(|quality| quality.is_lossy()) => {
-                Stage::Tunnel.fail(works, LOSS_HINT).unless(is_mild)
-            }
-            false => Stage::Tunnel.ok(works),
-            true => Stage::Tunnel.warn(
+        let is_avoided = self.facts.host(origin).is_ok_and(|host| host.avoided.contains(&peer));
+        let tunnel = if near.quality.is_some_and(|quality| quality.is_lossy()) {
+            Stage::Tunnel.fail(works, LOSS_HINT).unless(is_mild)
+        } else if is_avoided {
+            Stage::Tunnel.warn(
                 format!("{works}, but {there} was unreachable recently and is not used yet"),
                 "Try again shortly. If this recurs, check the link between the hosts.",
-            ),
+            )
+        } else {
+            Stage::Tunnel.ok(works)
         };
-        let mtu = match near.large_answered {
-            true => Stage::Mtu.ok(format!("{}-byte packets pass", near.mtu)),
-            false if near.large_is_unclear => Stage::Mtu.not_checked("too many small packets are lost"),
-            false => Stage::Mtu.fail(
+        let mtu = if near.large_answered {
+            Stage::Mtu.ok(format!("{}-byte packets pass", near.mtu))
+        } else if near.large_is_unclear {
+            Stage::Mtu.not_checked("too many small packets are lost")
+        } else {
+            Stage::Mtu.fail(
                 format!(
                     "small packets pass, but {}-byte packets are lost {}",
                     near.mtu,
@@ -150,7 +153,7 @@ impl Judge<'_> {
                     "Let full-size packets pass on UDP port {port}, or lower the MTU of network {}.",
                     network.settings.name
                 ),
-            ),
+            )
         };
         [tunnel, mtu]
     }

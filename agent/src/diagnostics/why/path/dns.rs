@@ -286,15 +286,16 @@ fn unresolved(
 fn no_resolver(state: &ClusterState, client: &Client<'_>, keeper_responds: bool) -> Finding {
     let name = client.name();
     let host = state.node_name(client.endpoint.node);
-    match keeper_responds {
-        false => Stage::Dns.fail(
-            format!("the keeper on {host}, which serves DNS, is stopped or hangs"),
-            format!("On {host}, run systemctl restart overlayd-keeper."),
-        ),
-        true => Stage::Dns.fail(
+    if keeper_responds {
+        Stage::Dns.fail(
             format!("the resolver at 127.0.0.11 in {name} does not answer, although the keeper on {host} runs"),
             format!("Check the firewall rules and the loopback interface in {name}."),
-        ),
+        )
+    } else {
+        Stage::Dns.fail(
+            format!("the keeper on {host}, which serves DNS, is stopped or hangs"),
+            format!("On {host}, run systemctl restart overlayd-keeper."),
+        )
     }
 }
 

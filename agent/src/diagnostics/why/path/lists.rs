@@ -94,18 +94,18 @@ impl Planner<'_> {
         path.lists.push(ListCheck {
             place: (path.prober, Table::Network),
             chain: "policy_reject",
-            if_passed: match is_certain {
-                true => Stage::Policy.warn(
+            if_passed: if is_certain {
+                Stage::Policy.warn(
                     format!("{unlisted}, but the probe passed"),
                     "Look for a second interface with overlayd status.",
-                ),
-                false => Stage::Policy.ok("allow_to does not stop the probe"),
+                )
+            } else {
+                Stage::Policy.ok("allow_to does not stop the probe")
             },
-            if_unknown: match is_certain {
-                true => if_denied.clone(),
-                false => {
-                    Stage::Policy.not_checked(format!("{unlisted}, but may be admitted otherwise"))
-                }
+            if_unknown: if is_certain {
+                if_denied.clone()
+            } else {
+                Stage::Policy.not_checked(format!("{unlisted}, but may be admitted otherwise"))
             },
             if_denied,
         });

@@ -46,10 +46,10 @@ impl<'a> Planner<'a> {
         let prober = probers.iter().copied().find(|prober| *prober != node).unwrap_or(self.this);
         let mut path = Path { port: Some(port), ..self.start(None, prober) };
         let host = state.node_name(prober);
-        path.findings.push(match prober == node {
-            false => Stage::Source.ok(format!("outside, as seen from the host {host}")),
-            true => Stage::Source
-                .not_checked(format!("no host other than {host} can be asked to probe")),
+        path.findings.push(if prober == node {
+            Stage::Source.not_checked(format!("no host other than {host} can be asked to probe"))
+        } else {
+            Stage::Source.ok(format!("outside, as seen from the host {host}"))
         });
         self.published(&mut path, node, address);
         Ok(path)
@@ -192,9 +192,10 @@ fn confine(path: &mut Path, publishes: &str, interface: &str) {
             format!("{only}, and the probe arrives on another link"),
             format!("Clients on {interface} are not affected. To serve others, publish the port without an interface."),
         ),
-        if_passed: match is_self_test {
-            true => if_unknown.clone(),
-            false => Stage::Port.ok(format!("{only}, which does not stop the probe")),
+        if_passed: if is_self_test {
+            if_unknown.clone()
+        } else {
+            Stage::Port.ok(format!("{only}, which does not stop the probe"))
         },
         if_unknown,
     });

@@ -126,13 +126,10 @@ impl<'a> Adviser<'a> {
     fn hidden_labels(&self, key: &str, reader: &LabelReader) -> Vec<HiddenLabels> {
         let service = self.stack.services.get(key);
         // A proxy without a mount may reach the socket through another container.
-        let may_read = |name: &&&str| match reader
-            .networks
-            .iter()
-            .any(|network| self.enabled.contains(&**network))
-        {
-            true => reader.networks.contains(**name),
-            false => {
+        let may_read = |name: &&&str| {
+            if reader.networks.iter().any(|network| self.enabled.contains(&**network)) {
+                reader.networks.contains(**name)
+            } else {
                 !self.stack.startup.proxies.docker_sockets.contains_key(key)
                     && service.is_none_or(|service| service.networks.contains_key(**name))
             }

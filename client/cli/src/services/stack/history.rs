@@ -37,9 +37,10 @@ pub(super) async fn run(client: &Client, args: HistoryArgs, io: &mut Io<'_>) -> 
     }
     let mut unfinished = runs;
     unfinished.retain(|run| run.outcome != RunOutcome::Succeeded);
-    let run_section = match unfinished.is_empty() {
-        true => String::new(),
-        false => format!("\nRuns that did not finish:\n{}", run_table(&unfinished, now)),
+    let run_section = if unfinished.is_empty() {
+        String::new()
+    } else {
+        format!("\nRuns that did not finish:\n{}", run_table(&unfinished, now))
     };
     let ssh = args.ssh.into_options(client);
     let releases =

@@ -65,9 +65,10 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs, io: &mut Io<'_>) -> a
     }
     let after = status(client, &found, &ssh, io).await?.containers;
     let mut active = after.iter().filter(|container| container.is_active());
-    match active.any(|container| to_restart.iter().any(|old| old.id == container.id)) {
-        true => restart(client, &found, &options, io).await,
-        false => Ok(0),
+    if active.any(|container| to_restart.iter().any(|old| old.id == container.id)) {
+        restart(client, &found, &options, io).await
+    } else {
+        Ok(0)
     }
 }
 

@@ -43,9 +43,10 @@ impl Manager {
     async fn checked(self, socket: &Path) -> Result<Self, Failure> {
         let nodes = self.client(socket).nodes().await;
         let nodes = nodes.map_err(|error| Failure::from(error).within(self.url().to_string()))?;
-        match nodes.iter().any(|node| node.this && node.is_manager()) {
-            true => Ok(self),
-            false => Err(Failure::new(format!("{} is not a manager", self.url()))),
+        if nodes.iter().any(|node| node.this && node.is_manager()) {
+            Ok(self)
+        } else {
+            Err(Failure::new(format!("{} is not a manager", self.url())))
         }
     }
 }

@@ -21,10 +21,12 @@ pub(super) fn explain(
         _ if of.is_drained(node) => format!("{node} (drained)"),
         _ => node.to_owned(),
     });
-    let mut causes = vec![match of.eligible.is_empty() {
-        true => "no node meets its constraints and `x-overlayd.nodes`".to_owned(),
-        false => format!("it may run on {}", some_of(&Vec::from_iter(described))),
-    }];
+    let eligible = if of.eligible.is_empty() {
+        "no node meets its constraints and `x-overlayd.nodes`".to_owned()
+    } else {
+        format!("it may run on {}", some_of(&Vec::from_iter(described)))
+    };
+    let mut causes = vec![eligible];
     causes.extend(match (of.service.exclusive, of.service.deploy.max_per_node) {
         (Some(what), _) => Some(format!("it has {what}, so a node can run only one replica")),
         (None, most) => most.map(|most| format!("`max_replicas_per_node` is {most}")),

@@ -146,9 +146,10 @@ impl<'a> Access<'a> {
 /// excludes the networks' lists.
 pub(super) fn add_lists(definition: &mut ServiceRequest, other: &ServiceRequest) {
     definition.allow_from = join(&definition.allow_from, &other.allow_from);
-    definition.allow_to = match is_empty(&definition.allow_to) || is_empty(&other.allow_to) {
-        true => Some(BTreeSet::new()),
-        false => join_destinations(&definition.allow_to, &other.allow_to),
+    definition.allow_to = if is_empty(&definition.allow_to) || is_empty(&other.allow_to) {
+        Some(BTreeSet::new())
+    } else {
+        join_destinations(&definition.allow_to, &other.allow_to)
     };
 }
 

@@ -29,9 +29,10 @@ impl Definitions<'_> {
             return Ok(());
         }
         let transition = Transition { old, new };
-        let definitions = match transition.changes_contract() {
-            true => vec![transition.only_old(), transition.only_new()],
-            false => vec![transition.both()],
+        let definitions = if transition.changes_contract() {
+            vec![transition.only_old(), transition.only_new()]
+        } else {
+            vec![transition.both()]
         };
         let starts = plan.steps.iter().filter(|step| step.new.is_some()).count();
         for definition in definitions {

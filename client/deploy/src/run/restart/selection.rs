@@ -129,9 +129,12 @@ fn is_eligible(world: &World, container: &Container) -> bool {
 
 /// Refuses a service whose update is unfinished. Only a deployment knows which containers stay.
 fn check_no_update(world: &World, name: &str, advice: &Advice) -> Result<(), Failure> {
-    let is_left_over = |container: &&Container| match container.is_standby() {
-        true => !world.listed_standbys(name).contains(&container.as_standby()),
-        false => container.parked || container.is_half_parked || container.state == State::Created,
+    let is_left_over = |container: &&Container| {
+        if container.is_standby() {
+            !world.listed_standbys(name).contains(&container.as_standby())
+        } else {
+            container.parked || container.is_half_parked || container.state == State::Created
+        }
     };
     let own = || world.all_containers().filter(|container| belongs(container, name));
     let count =

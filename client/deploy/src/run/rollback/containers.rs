@@ -82,9 +82,10 @@ pub(super) async fn set_aside(run: &Run<'_>, old: &Container) -> Result<(), Fail
 /// How long a container must run to count as working. Without a health check, one that has been
 /// restarted may only be between two crashes.
 pub(super) fn proof_time(container: &Container) -> Duration {
-    match container.restarts > 0 && container.check_time.is_zero() {
-        true => CRASH_LOOP_UPTIME,
-        false => UNCHECKED_UPTIME,
+    if container.restarts > 0 && container.check_time.is_zero() {
+        CRASH_LOOP_UPTIME
+    } else {
+        UNCHECKED_UPTIME
     }
 }
 

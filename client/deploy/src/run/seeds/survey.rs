@@ -211,9 +211,10 @@ impl SeedSurvey<'_> {
             SeedAction::Create => {
                 let metadata = fs::metadata(&local).map_err(cannot_read)?;
                 let service = &self.project.services[seed.keys.first().expect("a service")];
-                let owner = match self.fleet.is_remote {
-                    true => files::portable_owner(service),
-                    false => Some((metadata.uid(), metadata.gid())),
+                let owner = if self.fleet.is_remote {
+                    files::portable_owner(service)
+                } else {
+                    Some((metadata.uid(), metadata.gid()))
                 };
                 let content = files::read_file(&local, files::MAX_BYTES).map_err(cannot_read)?;
                 Change::Create { content, mode: metadata.mode() & 0o777, owner }

@@ -150,9 +150,10 @@ fn from_docker(
 fn last_crash(container: &Container, records: &Records) -> Option<Crash> {
     let state = &container.snapshot.state;
     let exit_code = state.exit_code.unwrap_or(0);
-    match exit_code != 0 && (state.oom_killed || container.state == State::Restarting) {
-        true => Some(Crash { exit_code, oom_killed: state.oom_killed }),
-        false => records.crashes.get(&container.short_id()).copied(),
+    if exit_code != 0 && (state.oom_killed || container.state == State::Restarting) {
+        Some(Crash { exit_code, oom_killed: state.oom_killed })
+    } else {
+        records.crashes.get(&container.short_id()).copied()
     }
 }
 

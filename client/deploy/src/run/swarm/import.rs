@@ -71,9 +71,10 @@ pub async fn import_swarm(
     }
     let hint = "correct the cause, and run the command again";
     combine(failures).map_err(|cause| wrap("the import is incomplete".into(), cause, hint))?;
-    output.answer(match dry_run {
-        true => "Nothing was changed. Run this command without --dry-run, and then these:",
-        false => "The Swarm is imported, and still serves. These commands remain:",
+    output.answer(if dry_run {
+        "Nothing was changed. Run this command without --dry-run, and then these:"
+    } else {
+        "The Swarm is imported, and still serves. These commands remain:"
     });
     commands.iter().for_each(|line| output.answer(line));
     Ok(())

@@ -124,10 +124,12 @@ impl Stack {
     pub(super) fn page(&self, key: &str) -> Option<String> {
         let service = self.services.get(key)?;
         let dialect = if self.is_swarm { "swarm" } else { "compose" };
-        let behaviour = match service.is_broken {
-            true => "broken",
-            false if JOBS.contains(&key) => "job",
-            false => "server",
+        let behaviour = if service.is_broken {
+            "broken"
+        } else if JOBS.contains(&key) {
+            "job"
+        } else {
+            "server"
         };
         Some(format!("{dialect} {behaviour} {}", service.version))
     }

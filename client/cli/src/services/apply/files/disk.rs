@@ -53,9 +53,10 @@ impl Disk {
 
     /// Reads a file that the user named. It may be a pipe, or `-` for standard input.
     pub(super) fn read_named(&mut self, path: &Path, kind: FileKind) -> io::Result<Source> {
-        match is_stdin(path) {
-            true => self.read(io::stdin(), path, kind),
-            false => self.read(File::open(self.absolute(path))?, path, kind),
+        if is_stdin(path) {
+            self.read(io::stdin(), path, kind)
+        } else {
+            self.read(File::open(self.absolute(path))?, path, kind)
         }
     }
 
@@ -90,10 +91,9 @@ impl Loader for Disk {
 
     fn probe(&self, path: &Path) -> io::Result<()> {
         let is_absent = path.parent().is_some_and(Path::is_dir) && !path.is_symlink();
-        open_regular(path).map(drop).map_err(|error| match is_absent {
-            true => error,
-            false => io::Error::other(error),
-        })
+        open_regular(path)
+            .map(drop)
+            .map_err(|error| if is_absent { error } else { io::Error::other(error) })
     }
 }
 

@@ -44,9 +44,10 @@ impl Rename {
         };
         let former = Request {
             directory: directory.file_name().map(|name| name.to_string_lossy().into_owned()),
-            env_files: match typed.env_files.is_empty() {
-                true => env_file(&directory).into_iter().collect(),
-                false => request.env_files.clone(),
+            env_files: if typed.env_files.is_empty() {
+                env_file(&directory).into_iter().collect()
+            } else {
+                request.env_files.clone()
             },
             project_env_file: None,
             ..request.clone()

@@ -169,9 +169,10 @@ fn merge<'a>(groups: &mut Vec<Group<'a>>, mut new: Group<'a>) {
 
 /// Quotes a name for the shell, if it needs that. A stack's name is a label, and can be any text.
 pub(super) fn quote(name: &str) -> String {
-    match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
+    if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
+        name.to_owned()
+    } else {
+        format!("'{}'", name.replace('\'', r"'\''"))
     }
 }
 

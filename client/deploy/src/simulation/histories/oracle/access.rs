@@ -51,9 +51,10 @@ fn allows(list: &List, entry: Option<&String>) -> bool {
 
 fn stated(file: &Stack, key: &str) -> Access {
     let service = &file.services[key];
-    let clients = match service.allows_only_web {
-        true => list(&[Some("web")]),
-        false => file.is_isolated.then(BTreeSet::new),
+    let clients = if service.allows_only_web {
+        list(&[Some("web")])
+    } else {
+        file.is_isolated.then(BTreeSet::new)
     };
     Access {
         clients,
