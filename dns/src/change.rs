@@ -95,10 +95,10 @@ impl ZonesChange {
             put(&mut zone.scopes, change.scopes);
             for (name, is_added) in change.scoped_names {
                 if is_added {
-                    zone.scoped_names.insert(name)
+                    zone.scoped_names.insert(name);
                 } else {
-                    zone.scoped_names.remove(&name)
-                };
+                    zone.scoped_names.remove(&name);
+                }
             }
         }
         put(&mut zones.sandboxes, self.sandboxes);

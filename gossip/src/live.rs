@@ -97,10 +97,10 @@ impl LiveSet {
             None => self.entries.remove(&key),
         };
         if content.is_some() || self.bucket(index).next().is_some() {
-            self.buckets.insert(index, Arc::default())
+            self.buckets.insert(index, Arc::default());
         } else {
-            self.buckets.remove(&index)
-        };
+            self.buckets.remove(&index);
+        }
         self.root = OnceLock::new();
     }
 

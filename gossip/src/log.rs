@@ -360,9 +360,9 @@ impl Log {
             self.dead += before;
         }
         if is_current && record.is_lasting() {
-            self.size += &record
+            self.size += &record;
         } else {
-            self.dead += &record
+            self.dead += &record;
         }
         if self.head.as_ref().is_none_or(|head| order(head, &record).is_lt()) {
             self.head = Some(record.clone());
@@ -469,9 +469,9 @@ impl Log {
         self.matches_complete.take();
         let chain = self.chains.get(&key);
         if at == chain.len() && record.is_lasting() {
-            self.size -= record
+            self.size -= record;
         } else {
-            self.dead -= record
+            self.dead -= record;
         }
         match chain.last().cloned() {
             Some(last) => {

@@ -74,7 +74,7 @@ fn allow(
     }
     for client in clients {
         if ports.is_empty() {
-            _ = allowed.insert(AllowRule::Host(group, client))
+            allowed.insert(AllowRule::Host(group, client));
         } else {
             allowed.extend(ports.iter().map(|port| AllowRule::Port(group, client, *port)));
         }

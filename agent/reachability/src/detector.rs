@@ -254,10 +254,10 @@ impl FailureDetector {
             None => self.statuses.remove(&tunnel),
         };
         if outcome.is_active {
-            self.active.insert(tunnel)
+            self.active.insert(tunnel);
         } else {
-            self.active.remove(&tunnel)
-        };
+            self.active.remove(&tunnel);
+        }
         set_member(&mut self.avoided, tunnel, outcome.is_avoided);
         set_member(&mut self.pending, tunnel, outcome.is_pending);
         self.has_changed = true;

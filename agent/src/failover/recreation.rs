@@ -137,9 +137,9 @@ impl Task<'_> {
             };
             let Some(error) = self.retries.record(&container.id, result) else { continue };
             if is_leftover {
-                info!(container = container.name, error, "an unused container stays for now")
+                info!(container = container.name, error, "an unused container stays for now");
             } else {
-                warn!(container = container.name, error, "cannot recreate a container")
+                warn!(container = container.name, error, "cannot recreate a container");
             }
         }
     }

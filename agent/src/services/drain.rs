@@ -45,9 +45,9 @@ pub(crate) async fn drain_backend(
     // sandboxes.
     for &id in &all {
         if node == joined.id {
-            drain_container_for(joined, id, draining, joined.id).await?
+            drain_container_for(joined, id, draining, joined.id).await?;
         } else {
-            DRAIN.ask(joined, node, &(id, draining)).await?
+            DRAIN.ask(joined, node, &(id, draining)).await?;
         }
     }
     let is_so = |state: &ClusterState| all.iter().all(|id| state.is_draining(*id) == draining);

@@ -147,7 +147,11 @@ impl PinTimers {
                     self.beside.insert((service.id, node), since);
                     // Wait before recording a concurrent replica: the pinned node may have just
                     // died, and this may be its replacement.
-                    if since + HOLD <= now { _ = others.insert(node) } else { again(since + HOLD) }
+                    if since + HOLD <= now {
+                        others.insert(node);
+                    } else {
+                        again(since + HOLD);
+                    }
                 }
                 if !others.is_empty() && pin.others.len() < PinnedNode::MOST {
                     pins.push(after(state, service, Some(pinned), others));

@@ -134,17 +134,15 @@ pub(super) async fn call(
         let left = deadline.saturating_sub(began.elapsed());
         let dial = peers.connect_with_timeout(Target::Member(to), dial_timeout);
         let dial = tokio::time::timeout(left, dial).await;
-        let link = dial.map_err(|_| CallError::Deadline { node: to, after: deadline })?.map_err(
-            |source| {
-                if again {
-                    CallError::Unreachable { node: to, source }
-                } else {
-                    // Report a failed redial as `Lost`, because the peer's previous process may have
-                    // received the request.
-                    CallError::Lost { node: to, source: FrameError::lost(source) }
-                }
-            },
-        )?;
+        let link = match dial.map_err(|_| CallError::Deadline { node: to, after: deadline })? {
+            Ok(link) => link,
+            Err(source) if again => return Err(CallError::Unreachable { node: to, source }),
+            // Report a failed redial as `Lost`, because the peer's previous process may have
+            // received the request.
+            Err(source) => {
+                return Err(CallError::Lost { node: to, source: FrameError::lost(source) });
+            }
+        };
         let left = deadline.saturating_sub(began.elapsed());
         // A full pool may have evicted the connection since it was handed out.
         let was_closed = !link.is_open();

@@ -75,9 +75,9 @@ pub(crate) fn wait_for_all(jobs: Vec<Job>) -> Result<Vec<Job>> {
             std::thread::sleep(POLL_INTERVAL);
         }
         if job.stdout().is_empty() {
-            eprintln!("a start failed: {}", job.stderr().trim_end())
+            eprintln!("a start failed: {}", job.stderr().trim_end());
         } else {
-            running.push(job)
+            running.push(job);
         }
     }
     Ok(running)

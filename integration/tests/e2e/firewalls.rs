@@ -58,11 +58,12 @@ impl Machine {
         for (n, (directory, copied)) in directories.iter().enumerate() {
             let copy = home.join(n.to_string());
             let copy = copy.display();
-            script += &if copied {
+            let mount = if *copied {
                 format!("cp -a {directory} {copy}; mount --bind {copy} {directory}\n")
             } else {
                 format!("if [ -d {directory} ]; then mount -t tmpfs none {directory}; fi\n")
             };
+            script += &mount;
         }
         script += "echo ready\nexec sleep 600\n";
         let mut command = host.command("unshare");

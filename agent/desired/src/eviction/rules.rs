@@ -152,14 +152,16 @@ impl HostNat {
         };
         let is_ours = !CONNECTIONS.contains(&flow.protocol)
             && (to.is_loopback() || self.addresses.contains(&to));
+        if !is_ours {
+            return false;
+        }
         let mut led = self.ports.iter().filter(|(port, _)| meant(port));
-        is_ours
-            && if flow.is_dnat {
-                self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.reply_address))
-                    && !led.any(|(_, into)| into.contains(&flow.reply_address))
-            } else {
-                led.next().is_some()
-            }
+        if flow.is_dnat {
+            self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.reply_address))
+                && !led.any(|(_, into)| into.contains(&flow.reply_address))
+        } else {
+            led.next().is_some()
+        }
     }
 }
 

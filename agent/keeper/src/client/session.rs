@@ -234,14 +234,12 @@ impl Client {
                 let keeper = held.predecessor.as_mut().unwrap_or(&mut *frames);
                 self.discovery.bring_to(keeper, snapshot).await?;
             }
-            let recheck_after = if failures.is_empty() {
-                if held.ports.refused.is_empty() && held.host.is_none() {
-                    RECHECK_INTERVAL
-                } else {
-                    PORTS_AGAIN
-                }
-            } else {
+            let recheck_after = if !failures.is_empty() {
                 RETRY_AFTER
+            } else if held.ports.refused.is_empty() && held.host.is_none() {
+                RECHECK_INTERVAL
+            } else {
+                PORTS_AGAIN
             };
             let backoff = self.upgrade.backoff.filter(|_| is_other_build);
             let recheck_after = backoff.map_or(recheck_after, |backoff| backoff.min(recheck_after));

@@ -29,7 +29,7 @@ pub(super) fn upstream_problem(
         Some(sandbox) => (endpoint_names(sandbox), "the container's own DNS servers"),
         None => ("containers".into(), "dns.upstreams or the host's /etc/resolv.conf"),
     };
-    let (code, effect) = if has_fallback {
+    let (code, effect) = if *has_fallback {
         (ProblemCode::DnsUpstreamDegraded, format!("{clients} must rely on the other servers"))
     } else {
         (ProblemCode::DnsUpstreamDown, format!("{clients} cannot resolve external names"))

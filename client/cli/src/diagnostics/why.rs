@@ -98,16 +98,14 @@ fn conclusion(answer: &WhyAnswer) -> String {
     }
     let tested_port = answer.stages.iter().all(|stage| !stage.message.starts_with("ping to "));
     let mut unchecked = answer.stages.iter().filter(|row| row.result == StageResult::NotChecked);
-    let verdict = if answer.ok {
-        if !tested_port {
-            "Ping works. Name a port to test a server."
-        } else if unchecked.any(|row| row.stage == "server") {
-            "The port responds, but the server's state was not checked."
-        } else {
-            "The connection works."
-        }
-    } else {
+    let verdict = if !answer.ok {
         "No fault was found, but the connection is not confirmed."
+    } else if !tested_port {
+        "Ping works. Name a port to test a server."
+    } else if unchecked.any(|row| row.stage == "server") {
+        "The port responds, but the server's state was not checked."
+    } else {
+        "The connection works."
     };
     match first(StageResult::Warning).and_then(|warning| warning.hint.as_ref()) {
         Some(hint) => format!("{verdict} {hint}"),

@@ -41,9 +41,9 @@ pub(crate) async fn run(
     let ssh = ssh.into_options(client);
     let report = deploy::prune_images(client, &ssh, dry_run, Output(&printer(io, || ()))).await?;
     if json {
-        io.json(&report)?
+        io.json(&report)?;
     } else {
-        io.answer(&render(&report.images, dry_run))?
+        io.answer(&render(&report.images, dry_run))?;
     }
     if report.failed_nodes.is_empty() {
         return Ok(0);

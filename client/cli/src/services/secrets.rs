@@ -112,11 +112,11 @@ pub(crate) async fn run(
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             let format = if quiet { "{{.ID}}" } else { &format };
             if json {
-                io.json(&Value::from_iter(objects.iter().map(details)))?
+                io.json(&Value::from_iter(objects.iter().map(details)))?;
             } else {
                 let columns = ["ID", "Name", "CreatedAt"];
                 let labels = |object: &StoredObject| object.labels.clone();
-                io.answer(&render_with_labels(format, &FIELDS, &columns, &objects, Some(labels))?)?
+                io.answer(&render_with_labels(format, &FIELDS, &columns, &objects, Some(labels))?)?;
             }
         }
         StoreCommand::Inspect(NamesArgs { names, ssh }) => {

@@ -53,9 +53,9 @@ fn json_text(json: &str) -> String {
     let mut text = String::with_capacity(json.len() + 1);
     for c in json.chars() {
         if is_terminal_control(c) && c != '\n' {
-            text.push_str(&format!("\\u{:04x}", u32::from(c)))
+            text.push_str(&format!("\\u{:04x}", u32::from(c)));
         } else {
-            text.push(c)
+            text.push(c);
         }
     }
     text + "\n"

@@ -66,9 +66,9 @@ impl Workstation<'_> {
         let remarks = RefCell::new(Vec::new());
         let hold = |line: &str| {
             if line.starts_with("notice:") || line.starts_with("warning:") {
-                remarks.borrow_mut().push(line.to_owned())
+                remarks.borrow_mut().push(line.to_owned());
             } else {
-                (search.report)(line)
+                (search.report)(line);
             }
         };
         let theirs = Search { report: &hold, ..*search }.choose().await?;

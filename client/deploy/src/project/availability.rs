@@ -212,11 +212,12 @@ fn check_targets(service: &Service) -> Result<(), Failure> {
         let key = &service.key;
         let targets = escape_untrusted(&some_of(&Vec::from_iter(&targets)));
         let message = format!("{key} lists {path} as `{list}`, but has no mount at that path");
-        return Err(Failure::new(message).hint(if targets.is_empty() {
+        let hint = if targets.is_empty() {
             format!("add the mount to `volumes`, or remove `x-overlayd.{list}`")
         } else {
             format!("use the mount's path in the container: {targets}")
-        }));
+        };
+        return Err(Failure::new(message).hint(hint));
     }
     Ok(())
 }

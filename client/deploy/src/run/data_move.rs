@@ -164,11 +164,14 @@ impl<'a> Mover<'a> {
         }
         run.cluster.record_moves(&DataMoves { pending: None, ..planned.committed() }).await?;
         for name in &planned.originals {
-            run.output.answer(&if planned.copied.contains(name) {
+            let line = if planned.copied.contains(name) {
                 format!("{name} is on {to}. The old copy stays on {from} until you delete it.")
             } else {
-                format!("{name} on {from} is marked as old. Do not delete it if {to} uses the same storage.")
-            });
+                format!(
+                    "{name} on {from} is marked as old. Do not delete it if {to} uses the same storage."
+                )
+            };
+            run.output.answer(&line);
         }
         stopped
     }

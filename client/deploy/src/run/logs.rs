@@ -77,9 +77,9 @@ async fn print_logs(
     let query = &LogQuery { services, tail: options.tail, since, until };
     let printer = Printer::new(output, options.timestamps);
     if options.follow {
-        fleet.nodes.iter().for_each(|node| printer.make_room(&node.name))
+        fleet.nodes.iter().for_each(|node| printer.make_room(&node.name));
     } else {
-        hosts.iter().for_each(|host| printer.make_room(&host.name))
+        hosts.iter().for_each(|host| printer.make_room(&host.name));
     }
     // Without a cursor, following would resume up to a second too early.
     let has_backlog = !options.follow || options.tail != Some(0);

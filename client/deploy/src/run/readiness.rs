@@ -89,13 +89,9 @@ pub(super) fn as_backend(
         let reason =
             format!("gets no traffic ({})", backend.reason.as_ref().unwrap_or(&backend.health));
         // Docker's own verdict is read from Docker, because its copy in gossip may be older.
-        return if backend.health() == BackendHealth::Unhealthy
-            && matches!(service.health, HealthGate::Check(_))
-        {
-            Verdict::Failing(reason)
-        } else {
-            Verdict::Waiting(reason)
-        };
+        let is_failing = backend.health() == BackendHealth::Unhealthy
+            && matches!(service.health, HealthGate::Check(_));
+        return if is_failing { Verdict::Failing(reason) } else { Verdict::Waiting(reason) };
     }
     Verdict::Ready
 }

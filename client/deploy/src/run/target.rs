@@ -27,9 +27,9 @@ impl Target {
         let Some(text) = &self.node else { return Ok(nodes) };
         let is_named = |node: &Node| node.name.eq_ignore_ascii_case(text);
         if nodes.iter().any(is_named) {
-            nodes.retain(is_named)
+            nodes.retain(is_named);
         } else {
-            nodes.retain(|node| node.id.starts_with(text))
+            nodes.retain(|node| node.id.starts_with(text));
         }
         let failure = match nodes.len() {
             1 => return Ok(nodes),

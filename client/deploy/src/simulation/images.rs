@@ -47,9 +47,9 @@ pub(super) fn require(docker: &Docker, reference: &str) -> Result<String, String
 /// Gives the image a name, which is empty if its archive did not arrive.
 pub(super) fn add_name(docker: &mut Docker, name: &str) {
     if name.starts_with(TAG_PREFIX) {
-        _ = docker.release_tags.insert(name.to_owned())
+        docker.release_tags.insert(name.to_owned());
     } else {
-        docker.has_image |= !name.is_empty()
+        docker.has_image |= !name.is_empty();
     }
 }
 

@@ -322,9 +322,9 @@ impl World {
         let at = now + flight.probe_timeout;
         flight.probe_timeout *= 2;
         if at < flight.deadline {
-            self.queue.push(at, Event::Retransmission(flight))
+            self.queue.push(at, Event::Retransmission(flight));
         } else {
-            self.time_out(&flight)
+            self.time_out(&flight);
         }
     }
 

@@ -93,9 +93,9 @@ fn join(
     for of_link in listed.chunk_by(|a, b| a.header.index == b.header.index) {
         let link = of_link[0].header.index;
         if resumed.contains(&link) {
-            addresses.extend(read_link(of_link, || dump_link(link))?)
+            addresses.extend(read_link(of_link, || dump_link(link))?);
         } else {
-            addresses.extend_from_slice(of_link)
+            addresses.extend_from_slice(of_link);
         }
     }
     Ok(addresses)
