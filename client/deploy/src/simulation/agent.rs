@@ -75,7 +75,7 @@ impl Agent for World {
         self.request("list the nodes".into(), |state| {
             let nodes = state.hosts.keys().map(|name| {
                 let role = if state.worker == Some(name) { "worker" } else { "manager" };
-                let liveness = if state.down.contains(name) { "down" } else { "alive" };
+                let liveness = if state.down.contains(name) { state.down_liveness } else { "alive" };
                 parse(json!({
                     "id": name, "name": name, "this": *name == state.local, "role": role,
                     "state": liveness, "address": format!("192.0.2.{}:7946", &name[1..]),

@@ -3,11 +3,13 @@
 mod networks;
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::docker::Behaviour;
 use super::exploration::Case;
 use super::outcome::Command;
 use super::stacks::*;
+use super::state::State;
 
 #[test]
 fn first_deployment() {
@@ -123,6 +125,26 @@ fn fix_of_a_crash_loop_on_another_port() {
 fn fix_of_an_unhealthy_replica() {
     let case = Case::update(web("one"), web("two"));
     case.after(|state| damage(state, &["h2"], Behaviour::IsUnhealthy)).explore();
+}
+
+#[test]
+fn fix_of_paused_stopped_and_crashing_replicas_at_once() {
+    let file = |page| {
+        let deploy = json!({"replicas": 5, "update_config": {"parallelism": 0, "monitor": "1s"}});
+        with(with(web(page), "deploy", deploy), "x-overlayd", json!({"nodes": ["h1"]}))
+    };
+    Case::update(file("one"), file("two")).after(break_each_replica).check(&[]);
+}
+
+fn break_each_replica(state: &mut State) {
+    let [paused, stopped, others @ ..] = &mut state.docker("h1").containers[..] else {
+        panic!("h1 has too few replicas");
+    };
+    paused.is_paused = true;
+    stopped.stopped = Some(Instant::now());
+    for crashing in others {
+        crashing.behaviour = Behaviour::Crashes;
+    }
 }
 
 #[test]

@@ -61,8 +61,15 @@ impl CopiedFiles {
 
 #[cfg(test)]
 mod tests {
-    use crate::simulation::execution::up;
-    use crate::simulation::stacks::{database, with_failure};
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use serde_json::json;
+
+    use crate::simulation::execution::{succeeds, up};
+    use crate::simulation::outcome::Command;
+    use crate::simulation::project::File;
+    use crate::simulation::stacks::{database, failing_over, with, with_failure};
     use crate::simulation::state::State;
     use crate::simulation::with_paused_clock;
 
@@ -93,5 +100,41 @@ mod tests {
             let mut repaired = up(&state, database("one")).await;
             assert_eq!(listings(&mut repaired.state), ["8124 0 0\n"], "{}", repaired.output);
         });
+    }
+
+    /// The mode and the content of the file that the standby on h2 mounts.
+    fn standbys_file(state: &State) -> (String, &str) {
+        let host = &state.hosts["h2"];
+        let [standby] = &host.containers[..] else { panic!("{:?}", host.containers) };
+        assert!(standby.is_standby());
+        let (directory, name) = standby.spec.binds["/app.conf"].rsplit_once('/').expect("a path");
+        let copy = &host.copies[directory];
+        let listing = copy.inspect(&format!("{name}\0")).expect("the file");
+        (listing[..4].to_owned(), copy.content(name).expect("the file"))
+    }
+
+    #[test]
+    fn a_standby_follows_its_files() -> std::io::Result<()> {
+        let directory = tempfile::Builder::new().prefix("ovt-copies").tempdir()?;
+        let source = directory.path().join("app.conf");
+        fs::write(&source, "text")?;
+        let mount = json!({"type": "bind", "source": "./app.conf", "target": "/app.conf", "read_only": true});
+        let config = with(failing_over("one"), "volumes", json!([mount]));
+        let file = File::in_directory(directory.path(), config);
+        with_paused_clock(async {
+            fs::set_permissions(&source, fs::Permissions::from_mode(0o600))?;
+            let first = succeeds(&State::new(), Command::Save, &file).await.state;
+            assert_eq!(standbys_file(&first), ("8180".into(), "text"));
+
+            fs::set_permissions(&source, fs::Permissions::from_mode(0o644))?;
+            let mut widened = succeeds(&first, Command::Up, &file).await.state;
+            assert_eq!(standbys_file(&widened), ("81a4".into(), "text"));
+
+            widened.docker("h2").copies.clear();
+            let repaired = succeeds(&widened, Command::Up, &file).await.state;
+            assert_eq!(standbys_file(&repaired), ("81a4".into(), "text"));
+            assert_eq!(repaired.starts()[0], first.starts()[0], "the replica was replaced");
+            Ok(())
+        })
     }
 }

@@ -41,6 +41,7 @@ pub(super) fn create(
     let mut spec = Spec {
         labels: texts(&body["labels"]),
         variables: texts(&body["environment"]),
+        command: items(&body["command"]).map(scalar).collect(),
         networks: networks.iter().cloned().collect(),
         owner: owner(&body["network_mode"]),
         has_check: body["healthcheck"]["test"].is_array(),
@@ -62,6 +63,10 @@ pub(super) fn create(
                 spec.volumes.insert(target, name)
             }
         };
+    }
+    for target in &docker.image_volumes {
+        let name = anonymous_volume(&id, spec.volumes.len());
+        spec.volumes.entry((*target).to_owned()).or_insert(name);
     }
     let policy = body["restart"].as_str().unwrap_or("no").to_owned();
     docker.create(id, format!("{project}-{key}-{number}"), policy, spec)
@@ -129,6 +134,7 @@ pub(super) fn recreate(
     let spec = Spec {
         labels: texts(&body["Labels"]),
         variables: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        command: items(&body["Cmd"]).map(scalar).collect(),
         networks: networks.iter().cloned().collect(),
         volumes: mounts("volume"),
         binds: mounts("bind"),

@@ -1,14 +1,15 @@
-//! The credentials in the labels of a saved release.
+//! The credentials in the labels of a file or a saved release.
 
 use std::rc::Rc;
 
 use api::types::Dialect;
 use serde_json::{Value, json};
 
+use super::docker::SHOP;
 use super::execution::{run_unwatched, succeeds};
 use super::outcome::Command;
-use super::project::File;
-use super::stacks::{web, with};
+use super::project::{File, read};
+use super::stacks::{swarm, web, with};
 use super::state::{State, stored};
 use super::with_paused_clock;
 use crate::Input;
@@ -67,5 +68,21 @@ fn the_value_of_a_secret_variable_does_not_return() {
             state = succeeds(&state, command, &new).await.state;
             assert!(!is_recorded(&state, "VALUE"), "{command:?}");
         }
+    });
+}
+
+#[test]
+fn a_service_record_omits_a_credential_that_its_containers_have() {
+    let file =
+        |label: &str| swarm(with(web("one"), "labels", json!({"tier": "front", label: "canary"})));
+    let refusal =
+        read(SHOP, "/".as_ref(), &file("traefik.http.middlewares.a.basicauth.users")).err();
+    assert!(refusal.is_some_and(|problems| problems.contains("credential")));
+    with_paused_clock(async {
+        let file = File::new(file("db.password"));
+        let state = succeeds(&State::new(), Command::Save, &file).await.state;
+        let records = format!("{:?}", state.records());
+        assert!(records.contains("front") && !records.contains("canary"), "{records}");
+        assert_eq!(state.hosts["h1"].containers[0].spec.labels["db.password"], "canary");
     });
 }

@@ -18,6 +18,8 @@ use super::copies::CopiedFiles;
 pub(super) const SHOP: &str = "shop";
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
 const START_TIME: Duration = Duration::from_millis(600);
+/// How long a job with a `long` page runs. It exceeds the time that an update needs to stop a replica.
+const LONG_WORK_TIME: Duration = Duration::from_secs(8);
 /// A crashing container runs for the first part of each period, and then waits for its restart.
 const CRASH_TIME: Duration = Duration::from_millis(150);
 pub(super) const CRASH_PERIOD: Duration = Duration::from_millis(700);
@@ -33,6 +35,8 @@ pub(super) type Releases = BTreeMap<String, Rc<str>>;
 pub(super) enum Behaviour {
     Serves,
     Finishes,
+    /// It exits with code 1 at the end of its work.
+    Fails,
     Crashes,
     IsUnhealthy,
 }
@@ -51,6 +55,7 @@ pub(super) enum Status {
 pub(super) struct Spec {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) variables: BTreeMap<String, String>,
+    pub(super) command: Vec<String>,
     pub(super) networks: BTreeSet<String>,
     /// Volume names by target. All are writable.
     pub(super) volumes: BTreeMap<String, String>,
@@ -68,7 +73,11 @@ pub(super) struct Container {
     pub(super) spec: Rc<Spec>,
     pub(super) restart_policy: String,
     pub(super) behaviour: Behaviour,
-    /// How long it runs, if it finishes.
+    /// Its behaviour from its next start on, if that differs.
+    pub(super) next_behaviour: Option<Behaviour>,
+    /// Whether Docker's log of its health checks has a success from before a change of behaviour.
+    pub(super) was_healthy: bool,
+    /// How long it runs, if it finishes or fails.
     pub(super) work_time: Duration,
     pub(super) started: Option<Instant>,
     pub(super) stopped: Option<Instant>,
@@ -102,7 +111,7 @@ impl Container {
     }
 
     fn finished_at(&self, now: Instant) -> String {
-        let is_done = self.status(now) == Status::Exited(0);
+        let is_done = matches!(self.status(now), Status::Exited(0 | 1));
         let done = self.started.map(|started| started + self.work_time).filter(|_| is_done);
         timestamp(self.stopped.or(done))
     }
@@ -119,6 +128,7 @@ impl Container {
         let is_in_backoff = uptime.as_millis() % CRASH_PERIOD.as_millis() >= CRASH_TIME.as_millis();
         match self.behaviour {
             Behaviour::Finishes if uptime >= self.work_time => Status::Exited(0),
+            Behaviour::Fails if uptime >= self.work_time => Status::Exited(1),
             Behaviour::Crashes if self.stopped.is_some_and(|end| end <= at) => Status::Exited(3),
             _ if self.stopped.is_some_and(|end| end <= at) => Status::Exited(137),
             Behaviour::Crashes if self.restart_policy == "no" && uptime >= CRASH_TIME => {
@@ -159,7 +169,8 @@ impl Container {
 
     /// The output of `docker container inspect`.
     pub(super) fn inspect(&self, now: Instant) -> Value {
-        let Spec { labels, variables, networks, volumes, binds, owner, has_check } = &*self.spec;
+        let Spec { labels, variables, command, networks, volumes, binds, owner, has_check } =
+            &*self.spec;
         let (status, code) = match self.status(now) {
             Status::Created => ("created", 0),
             Status::Running if self.is_paused => ("paused", 0),
@@ -178,6 +189,7 @@ impl Container {
             "running" => self.health(now),
             _ => "unhealthy",
         };
+        let log = Vec::from_iter(self.was_healthy.then(|| json!({"ExitCode": 0})));
         let stated =
             binds.iter().map(|(at, path)| json!({"Type": "bind", "Source": path, "Target": at}));
         let volumes = volumes.iter().map(|(at, name)| ("volume", "Name", at, name));
@@ -196,10 +208,11 @@ impl Container {
                 "ExitCode": code,
                 "StartedAt": self.started_at(),
                 "FinishedAt": self.finished_at(now),
-                "Health": (*has_check && self.started.is_some()).then(|| json!({"Status": health})),
+                "Health": (*has_check && self.started.is_some()).then(|| json!({"Status": health, "Log": log})),
             },
             "Config": {
                 "Image": "app",
+                "Cmd": command,
                 "Labels": labels,
                 "Env": Vec::from_iter(variables.iter().map(|(key, text)| format!("{key}={text}"))),
                 "Healthcheck": has_check.then(|| json!({"Test": ["CMD"], "Interval": 1, "Timeout": 1})),
@@ -237,11 +250,15 @@ pub(super) struct Docker {
     pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
     pub(super) contents: Contents,
+    /// The volumes on which a container that starts is unhealthy.
+    pub(super) damaged_volumes: BTreeSet<String>,
     /// All writes to its volumes, each starting with the path in the container.
     pub(super) writes: Vec<String>,
     /// The container that copies volumes, with those that it mounts.
     pub(super) helper: Option<(String, Vec<String>)>,
     pub(super) has_rsync: bool,
+    /// The version of each Compose command, if the host does not just have a current plugin.
+    pub(super) compose_versions: BTreeMap<&'static str, &'static str>,
     /// Whether the SSH user cannot write to the shared directory.
     pub(super) denies_shared_directory: bool,
     /// The mounts of each one-off container that has started.
@@ -252,6 +269,10 @@ pub(super) struct Docker {
     pub(super) bridges: BTreeSet<String>,
     /// Whether the host has the image under its name.
     pub(super) has_image: bool,
+    /// The paths of the image's `VOLUME` instructions.
+    pub(super) image_volumes: Vec<&'static str>,
+    /// Whether Docker reports only the ID of the image, as the containerd store may.
+    pub(super) image_lacks_details: bool,
     pub(super) release_tags: BTreeSet<String>,
     /// The tag that parking gave the image while it had no name.
     pub(super) parked_tag: Option<String>,
@@ -319,9 +340,12 @@ impl Docker {
         spec: Spec,
     ) -> Result<(), String> {
         self.check_name(&name)?;
-        let behaviour = match spec.variables["PAGE"].as_str() {
+        let page = spec.variables["PAGE"].as_str();
+        let work_time = if page.contains("long") { LONG_WORK_TIME } else { START_TIME };
+        let behaviour = match page {
             page if page.contains("broken") => Behaviour::Crashes,
             page if page.contains("sick") => Behaviour::IsUnhealthy,
+            page if page.contains("failing job") => Behaviour::Fails,
             page if page.contains("job") => Behaviour::Finishes,
             _ => Behaviour::Serves,
         };
@@ -336,7 +360,9 @@ impl Docker {
             spec,
             restart_policy,
             behaviour,
-            work_time: START_TIME,
+            next_behaviour: None,
+            was_healthy: false,
+            work_time,
             started,
             stopped,
             is_paused: false,
@@ -361,8 +387,15 @@ impl Docker {
         if let Some(path) = copies.find(|path| !is_copied(path)) {
             return Err(format!("bind source path does not exist: {path}"));
         }
+        let has_damaged_data =
+            spec.volumes.values().any(|name| self.damaged_volumes.contains(name));
         let container = self.find(id)?;
         if !container.is_active(now) {
+            if has_damaged_data {
+                container.behaviour = Behaviour::IsUnhealthy;
+            } else if let Some(next) = container.next_behaviour.take() {
+                container.behaviour = next;
+            }
             container.started = Some(now);
             container.stopped = None;
             container.drains.clear();

@@ -82,6 +82,23 @@ pub(super) async fn succeeds(state: &State, command: Command, file: &Rc<File>) -
     outcome
 }
 
+/// Runs a command without a fault, and requires that it fails with all `phrases` in its output
+/// or its hint.
+pub(super) async fn fails(
+    state: &State,
+    command: Command,
+    file: &Rc<File>,
+    phrases: &[&str],
+) -> Outcome {
+    let outcome = run_unwatched(state, command, file, None).await;
+    let Some(Err(failure)) = &outcome.result else { panic!("{command:?}: {}", outcome.output) };
+    let printed = format!("{}{}", outcome.output, failure.hint.as_deref().unwrap_or_default());
+    for phrase in phrases {
+        assert!(printed.contains(phrase), "no `{phrase}` in {printed}");
+    }
+    outcome
+}
+
 /// The faults that can strike a run. The default tier has every kill, and a sample of the others.
 pub(super) fn fault_points(outcome: &Outcome) -> Vec<(usize, Fault)> {
     let steps = outcome.steps.iter().enumerate();
@@ -128,9 +145,7 @@ pub(super) async fn run_with(
         let agent = Fenced(&*world);
         let dialer = Rc::new(Network::new(&world));
         let cluster = Cluster::through(&agent, dialer, &file.input.stack.project, Output(&print));
-        let skipped = state.skipped.into_iter().map(str::to_owned).collect();
-        let ssh = SshOptions { skipped, ..SshOptions::default() };
-        Box::pin(execute(&cluster, command, file, ssh, &state.selected, &state.start_empty)).await
+        Box::pin(execute(&cluster, command, file, state)).await
     };
     let tasks = LocalSet::new();
     tasks.spawn_local(world.clone().follow_arrivals(arrivals));
@@ -163,22 +178,24 @@ pub(super) async fn run_with(
     Outcome { result, output, steps, state, has_changed: world.has_changed.get(), violations }
 }
 
+/// Runs `command` with the flags that `state` has.
 async fn execute(
     cluster: &Cluster<'_>,
     command: Command,
     file: &File,
-    ssh: SshOptions,
-    selected: &BTreeSet<String>,
-    start_empty: &BTreeSet<String>,
+    state: &State,
 ) -> Result<(), Failure> {
+    let skipped = state.skipped.into_iter().map(str::to_owned).collect();
+    let ssh = SshOptions { skipped, ..SshOptions::default() };
     let input = &file.input;
     let store = cluster.for_project(Project::STORE);
     let web = "web".to_owned();
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),
-        services: selected.clone(),
-        start_empty: start_empty.clone(),
+        services: state.selected.clone(),
+        start_empty: state.start_empty.clone(),
+        dry_run: state.is_dry_run,
         save: matches!(command, Command::Save | Command::Switch),
         rerun: matches!(command, Command::Rerun(_)),
         switch_dialect: command == Command::Switch,

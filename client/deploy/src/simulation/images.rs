@@ -28,7 +28,15 @@ fn resolves(docker: &Docker, reference: &str) -> bool {
 
 pub(super) fn inspect(docker: &Docker, references: &[String]) -> String {
     let exists = references.iter().any(|reference| resolves(docker, reference));
-    Value::from_iter(exists.then(|| json!({"Id": IMAGE_ID, "Architecture": "amd64"}))).to_string()
+    Value::from_iter(exists.then(|| describe(docker))).to_string()
+}
+
+fn describe(docker: &Docker) -> Value {
+    if docker.image_lacks_details {
+        return json!({"Id": IMAGE_ID, "Architecture": "", "RootFS": {}, "Config": null});
+    }
+    let volumes = Value::from_iter(docker.image_volumes.iter().map(|path| (*path, json!({}))));
+    json!({"Id": IMAGE_ID, "Architecture": "amd64", "Config": {"Volumes": volumes}})
 }
 
 pub(super) fn list(docker: &Docker) -> String {
@@ -100,5 +108,45 @@ pub(super) fn remove(docker: &mut Docker) -> Result<(), String> {
 pub(super) fn forget(docker: &mut Docker) {
     if !resolves(docker, IMAGE_ID) {
         docker.delivered_names.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::inspect;
+    use crate::host::StoredImage;
+    use crate::simulation::execution::succeeds;
+    use crate::simulation::outcome::Command;
+    use crate::simulation::project::File;
+    use crate::simulation::stacks::web;
+    use crate::simulation::state::State;
+    use crate::simulation::with_paused_clock;
+
+    fn identity(state: &State) -> String {
+        let output = inspect(&state.hosts["h1"], &["app".into()]);
+        StoredImage::parse_all(&output).expect("valid").remove(0).identity
+    }
+
+    #[test]
+    fn a_version_with_the_blank_identity_is_current_while_all_containers_run_the_image() {
+        with_paused_clock(async {
+            let file = File::new(web("one"));
+            // The modelled image has no layers or settings, so its versions have that identity.
+            let mut state = succeeds(&State::new(), Command::Up, &file).await.state;
+            assert_eq!(identity(&state), StoredImage::blank_identity());
+            state.docker("h1").image_lacks_details = true;
+            assert_ne!(identity(&state), StoredImage::blank_identity());
+
+            // The container on h2 seems to run another image.
+            let mut preview = state.clone();
+            preview.is_dry_run = true;
+            let plan = succeeds(&preview, Command::Up, &file).await.output;
+            assert!(plan.contains("web: replace"), "{plan}");
+
+            state.docker("h2").image_lacks_details = true;
+            let again = succeeds(&state, Command::Up, &file).await;
+            assert!(again.output.contains("shop is up to date"), "{}", again.output);
+            assert_eq!(again.state.starts(), state.starts());
+        });
     }
 }

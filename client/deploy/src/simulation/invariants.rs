@@ -224,6 +224,9 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
     for (node, host) in &state.hosts {
         let paths = || host.containers.iter().flat_map(|container| container.spec.binds.values());
         let is_used = |copy: &String| paths().any(|path| path.starts_with(copy));
+        if host.parked_tag.is_some() {
+            found.push(format!("the tag of a parked image on {node} is left over"));
+        }
         if !host.snapshots.is_empty() || !host.copies.keys().all(is_used) || host.has_logs && !is_up
         {
             found.push(format!("files on {node} are left over"));

@@ -1,14 +1,15 @@
 //! Which empty volumes need `--start-empty`.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::execution::{killed, run_unwatched, succeeds};
+use super::execution::{fails, killed, run_unwatched, succeeds};
 use super::outcome::Command;
 use super::project::File;
-use super::stacks::{replicas, service};
+use super::stacks::{replicas, service, swarm};
 use super::state::State;
 use super::with_paused_clock;
 
@@ -276,5 +277,63 @@ fn a_killed_adoption_does_not_rank_a_new_copy_before_the_adopted_one() {
             }
             assert_eq!(Vec::from_iter(state.replicas().map(|(node, _)| node)), ["h1"]);
         }
+    });
+}
+
+/// A Swarm file whose `db` mounts `source` at `/rows`. An empty one is an anonymous volume.
+fn swarm_database(page: &str, source: &str) -> Rc<File> {
+    let mount = match source {
+        "" => json!({"type": "volume", "target": "/rows"}),
+        "./missing" => json!({"type": "bind", "source": source, "target": "/rows"}),
+        _ => json!({"type": "volume", "source": source, "target": "/rows"}),
+    };
+    let db = service(page, json!({"volumes": [mount], "deploy": replicas(1)}));
+    let config = json!({"services": {"db": db}, "volumes": {"rows": {}, "renamed": {}}});
+    File::new(swarm(config))
+}
+
+/// The writes in the volume that the only container serves.
+fn served_rows(state: &State) -> &BTreeSet<String> {
+    let [(node, db)] = state.containers_of("db")[..] else { panic!("db has no single container") };
+    assert!(db.works(Instant::now()));
+    &state.hosts[node].contents[&db.spec.volumes["/rows"]]
+}
+
+#[test]
+fn a_swarm_service_does_not_start_without_its_data() {
+    const REFUSAL: &[&str] = &["nothing was changed", "--start-empty db"];
+    let [anonymous, named, renamed, path] =
+        ["", "rows", "renamed", "./missing"].map(|source| swarm_database("one", source));
+    with_paused_clock(async {
+        // A first deployment that has failed leaves no data to protect.
+        let mut state = State::new();
+        for page in ["broken", "still broken"] {
+            let broken = swarm_database(page, "rows");
+            state = fails(&state, Command::Save, &broken, &["rolled back"]).await.state;
+            assert!(state.docker("h1").volumes.remove("shop_rows"));
+        }
+        state = succeeds(&state, Command::Save, &anonymous).await.state;
+        let drafts = served_rows(&state).clone();
+        for removal in [Command::ScaleTo("db", 0), Command::RemoveService("db"), Command::Remove] {
+            state = succeeds(&state, removal, &anonymous).await.state;
+            state = succeeds(&state, Command::Save, &anonymous).await.state;
+            assert!(served_rows(&state).is_superset(&drafts), "{removal:?}");
+        }
+
+        state.start_empty.insert("shop_db".into());
+        state = succeeds(&state, Command::Save, &named).await.state;
+        state.start_empty.clear();
+        let orders = served_rows(&state).clone();
+        for file in [&renamed, &path] {
+            state = fails(&state, Command::Save, file, REFUSAL).await.state;
+            assert_eq!(served_rows(&state), &orders);
+        }
+
+        state.docker("h1").volumes.insert("shop_renamed".into());
+        state = fails(&state, Command::Save, &renamed, REFUSAL).await.state;
+        state.start_empty.insert("db".into());
+        state = succeeds(&state, Command::Save, &renamed).await.state;
+        state.start_empty.clear();
+        fails(&state, Command::Rollback(None), &named, REFUSAL).await;
     });
 }

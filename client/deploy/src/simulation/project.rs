@@ -1,5 +1,6 @@
 //! The Compose files of the simulation. JSON is YAML, so the real parser reads them.
 
+use std::path::Path;
 use std::rc::Rc;
 
 use api::types::Dialect;
@@ -21,28 +22,27 @@ impl File {
         Self::for_project(SHOP, config)
     }
 
-    pub(super) fn for_project(project: &str, mut config: Value) -> Rc<Self> {
-        let name = "compose.yaml".into();
-        let text = format!("{config:#}");
-        let files = vec![compose::Source { name, text }];
-        let dialect = if config["version"].is_null() { Dialect::Compose } else { Dialect::Swarm };
-        let request = compose::Request {
-            files,
-            project: Some(project.into()),
-            dialect,
-            ..Default::default()
-        };
-        let read = compose::read(&request);
-        let stack = read.unwrap_or_else(|problems| panic!("{problems}")).stack;
+    pub(super) fn for_project(project: &str, config: Value) -> Rc<Self> {
+        Self::load(project, format!("/nonexistent/{project}").as_ref(), config)
+    }
+
+    pub(super) fn in_directory(directory: &Path, config: Value) -> Rc<Self> {
+        Self::load(SHOP, directory, config)
+    }
+
+    fn load(project: &str, directory: &Path, mut config: Value) -> Rc<Self> {
+        let stack =
+            read(project, directory, &config).unwrap_or_else(|problems| panic!("{problems}"));
         for (key, volume) in config["volumes"].as_object_mut().into_iter().flatten() {
             if volume["name"].is_null() {
                 volume["name"] = json!(format!("{project}_{key}"));
             }
         }
         for (key, service) in config["services"].as_object_mut().expect("services") {
-            if dialect == Dialect::Swarm {
+            if stack.startup.dialect == Dialect::Swarm {
                 service.as_object_mut().expect("a service").remove("depends_on");
             }
+            resolve_bind_sources(service, directory);
             if service["networks"].is_null() && service["network_mode"].is_null() {
                 service["networks"] = json!({"default": null});
             }
@@ -52,8 +52,7 @@ impl File {
                 service["environment"]["PORT"] = json!(port.unwrap_or_else(|| "80".into()));
             }
         }
-        let sources =
-            Sources { directory: format!("/nonexistent/{project}").into(), ..Sources::default() };
+        let sources = Sources { directory: directory.into(), ..Sources::default() };
         let mut input = Input::new(stack, sources);
         input.request.prune = true;
         input.request.services = stored(&input.request.services);
@@ -94,5 +93,33 @@ impl File {
     /// The version of a service, or "" if the file lacks the service.
     pub(super) fn page(&self, key: &str) -> &str {
         self.config["services"][key]["environment"]["PAGE"].as_str().unwrap_or_default()
+    }
+}
+
+/// Parses a file as the CLI does, or returns its problems.
+pub(super) fn read(
+    project: &str,
+    directory: &Path,
+    config: &Value,
+) -> Result<compose::Stack, String> {
+    let source = compose::Source { name: "compose.yaml".into(), text: format!("{config:#}") };
+    let dialect = if config["version"].is_null() { Dialect::Compose } else { Dialect::Swarm };
+    let request = compose::Request {
+        files: vec![source],
+        project: Some(project.into()),
+        dialect,
+        base: directory.into(),
+        ..Default::default()
+    };
+    compose::read(&request).map(|read| read.stack).map_err(|problems| problems.to_string())
+}
+
+/// Makes the sources that start with `./` absolute, as Compose does.
+fn resolve_bind_sources(service: &mut Value, directory: &Path) {
+    let mounts = service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
+    for source in mounts.filter_map(|mount| mount.get_mut("source")) {
+        if let Some(relative) = source.as_str().and_then(|path| path.strip_prefix("./")) {
+            *source = json!(directory.join(relative));
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! `service restart`, failed at every step.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::docker::Behaviour;
-use super::execution::{run, run_unwatched, succeeds, up};
+use super::execution::{fails, run, run_unwatched, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
@@ -83,6 +83,64 @@ fn an_unfinished_update_is_refused() {
             let killed = run(&state, Command::Up, &next, fault).await.state;
             let Outcome { output, has_changed, .. } = restart(&killed, file("one")).await;
             assert!(output.contains("update is unfinished") && !has_changed, "{output}");
+        }
+    });
+}
+
+/// Requires that `web` has this many ready backends, and that none is held or drained.
+#[track_caller]
+fn assert_settled(Outcome { state, output, .. }: &Outcome, ready: usize) {
+    let backends = state.backends("web", state.local);
+    assert_eq!(backends.iter().filter(|seen| seen.is_ready).count(), ready, "{output}");
+    assert!(state.records().services["web"].weights.is_empty(), "{output}");
+}
+
+/// A file whose two replicas have lists, but neither a health check nor a restart policy.
+fn fragile() -> Value {
+    with(restricted(unchecked(web("one"))), "restart", json!("no"))
+}
+
+#[test]
+fn a_deployment_or_a_rerun_ends_the_drain_of_a_killed_restart() {
+    with_paused_clock(async {
+        let file = File::new(fragile());
+        let mut state = succeeds(&State::new(), Command::Up, &file).await.state;
+        for recovery in [Command::Up, Command::Restart] {
+            let steps = succeeds(&state, Command::Restart, &file).await.steps;
+            let drain = steps.iter().position(|(name, _)| name.contains(": drain "));
+            let death = Some((drain.expect("a drain"), Fault::Death));
+            let killed = run_unwatched(&state, Command::Restart, &file, death).await.state;
+            assert!(killed.backends("web", "h1").iter().any(|seen| seen.is_draining));
+            let recovered = succeeds(&killed, recovery, &file).await;
+            assert_settled(&recovered, 2);
+            state = recovered.state;
+        }
+        let again = succeeds(&state, Command::Up, &file).await;
+        assert!(again.output.contains("shop is up to date"), "{}", again.output);
+        assert_eq!(again.state.starts(), state.starts());
+    });
+}
+
+#[test]
+fn a_restart_stops_at_a_replica_that_exits_and_can_leave_its_host_out() {
+    with_paused_clock(async {
+        let file = File::new(fragile());
+        let mut state = succeeds(&State::new(), Command::Up, &file).await.state;
+        state.docker("h1").containers[0].next_behaviour = Some(Behaviour::Crashes);
+        let failed = fails(&state, Command::Restart, &file, &["was stopped", "on h1 exited"]).await;
+        assert_eq!(failed.state.starts()[1], state.starts()[1], "the last replica was restarted");
+        assert_settled(&failed, 1);
+
+        state = failed.state;
+        state.local = "h2";
+        state.skipped = Some("h1");
+        state = succeeds(&state, Command::Restart, &file).await.state;
+        state.skipped = None;
+        state.down.insert("h1");
+        for liveness in ["down", "agent-lost"] {
+            state.down_liveness = liveness;
+            let phrases = ["ready", "not on hosts that are down: h1"];
+            fails(&state, Command::Restart, &file, &phrases).await;
         }
     });
 }

@@ -18,7 +18,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         Preflight => vec![Action::new("Preflight", |call, _| {
             Ok(lines(["0", "root", call.node, "x86_64", "/root"]))
         })],
-        FindCompose { .. } => vec![read("FindCompose", |_| Ok("2.26.1".into()))],
+        FindCompose { compose } => {
+            vec![read("FindCompose", |docker| Ok(compose_version(docker, compose).into()))]
+        }
         Compose { compose_task: ComposeTask::Config, .. } => {
             vec![Action::new("ReadConfig", |call, _| Ok(call.file.config.to_string()))]
         }
@@ -176,10 +178,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         OpenState { .. } => vec![read("OpenState", |docker| {
             Ok(if docker.denies_shared_directory { "denied" } else { "shared" }.into())
         })],
+        CheckMounts { required } => vec![read("Check", |docker| check_mounts(docker, required))],
         LacksPath { path } => vec![read("FindFiles", |docker| {
-            let is_missing = docker.copies.is_empty()
-                && !docker.files.contains_key(path)
-                && !docker.has_directory(path);
+            let is_missing = docker.copies.is_empty() && !docker.has_path(path);
             Ok(lines(is_missing.then_some("missing")))
         })],
         Upload { directory } => vec![receive("UploadFiles", |call, state| {
@@ -273,6 +274,10 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         })],
         UntagImages { tags } => vec![write("UntagImages", |docker| images::untag(docker, tags))],
         InspectImageVariant { .. } => vec![read("InspectImage", |_| Ok("[]".into()))],
+        HasImageConfig { .. } => vec![read("HasImageConfig", |_| Ok(lines(["yes"])))],
+        ListImageVolumes { .. } => {
+            vec![read("ListImageVolumes", |docker| Ok(lines(&docker.image_volumes)))]
+        }
         SaveImage { name, .. } => vec![read("SaveImage", |docker| images::require(docker, name))],
         LoadImage => vec![receive("LoadImage", |call, state| {
             images::add_name(state.docker(call.node), call.input);
@@ -291,14 +296,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         RemoveImage { .. } => vec![try_write("RemoveImage", images::remove)],
         ForgetImages { .. } => vec![write("ForgetImages", images::forget)],
 
-        // A modelled host has every mount. It has no log lines or tag times, and no image prune
-        // runs beside a command.
+        // A modelled host has no log lines or tag times, and no image prune runs beside a command.
         ReadLogTail { id } | InspectState { id } => vec![read("Check", nothing).for_container(id)],
-        Probe
-        | CheckMounts { .. }
-        | ReadTagTime { .. }
-        | ListContainerImages { .. }
-        | AwaitUnlocked { .. } => vec![read("Check", nothing)],
+        Probe | ReadTagTime { .. } | ListContainerImages { .. } | AwaitUnlocked { .. } => {
+            vec![read("Check", nothing)]
+        }
 
         GuardOneOff { .. } => unreachable!("the transport models the guard"),
         HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
@@ -319,8 +321,6 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | WriteSwarmFile { .. }
         | ReadSwarmRecord { .. }
         | FinishSwarmMove { .. }
-        | HasImageConfig { .. }
-        | ListImageVolumes { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }
         | ReadFirstFile { .. }
@@ -356,6 +356,19 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
 
 fn nothing(_: &Docker) -> Reply {
     Ok(String::new())
+}
+
+fn compose_version(docker: &Docker, command: &str) -> &'static str {
+    let default = if command == "docker compose" { "2.26.1" } else { "" };
+    docker.compose_versions.get(command).copied().unwrap_or(default)
+}
+
+/// A modelled host has every external volume and network.
+fn check_mounts(docker: &Docker, required: &[[String; 2]]) -> Reply {
+    match required.iter().find(|[kind, name]| kind == "path" && !docker.has_path(name)) {
+        Some([_, path]) => Err(format!("{path} does not exist")),
+        None => Ok(String::new()),
+    }
 }
 
 fn listed<'a>(docker: &'a Docker, service: Option<&'a str>) -> impl Iterator<Item = &'a Container> {

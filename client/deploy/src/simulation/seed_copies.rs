@@ -8,6 +8,10 @@ use crate::files::seeds;
 use crate::model::sha256;
 
 impl Docker {
+    pub(super) fn has_path(&self, path: &str) -> bool {
+        self.files.contains_key(path) || self.has_directory(path)
+    }
+
     pub(super) fn has_directory(&self, path: &str) -> bool {
         !path.is_empty() && self.files.keys().any(|file| file.starts_with(&format!("{path}/")))
     }
@@ -16,8 +20,7 @@ impl Docker {
 /// A path has an inode and times only if a test has set them.
 pub(super) fn inspect<'a>(path: &'a str, record: &'a str) -> Action<'a> {
     read("InspectSeed", move |docker| {
-        let exists = docker.files.contains_key(path) || docker.has_directory(path);
-        let presence = if exists { "content" } else { "missing" };
+        let presence = if docker.has_path(path) { "content" } else { "missing" };
         let stat = docker.file_stats.get(path).map_or("", String::as_str);
         Ok(lines([presence, stat, docker.files.get(record).map_or("", String::as_str)]))
     })

@@ -56,10 +56,7 @@ impl Checkout {
     }
 
     fn resolve(&self, config: Value) -> Rc<File> {
-        let mut file = Rc::into_inner(File::new(config)).expect("the only reference");
-        file.input.sources.directory = self.directory.path().into();
-        file.config["services"]["web"]["volumes"][0]["source"] = json!(self.path(self.mounted));
-        Rc::new(file)
+        File::in_directory(self.directory.path(), config)
     }
 
     fn file(&self, page: &str) -> Rc<File> {
@@ -100,9 +97,7 @@ impl Checkout {
         let volumes = &mut config["services"]["web"]["volumes"];
         volumes[0]["read_only"] = json!(true);
         volumes[1] = json!({"type": "bind", "source": format!("./{name}"), "target": "/data"});
-        let mut file = Rc::into_inner(self.resolve(config)).expect("the only reference");
-        file.config["services"]["web"]["volumes"][1]["source"] = json!(self.path(name));
-        Rc::new(file)
+        self.resolve(config)
     }
 
     async fn run(&self, state: &State, command: Command) -> Outcome {

@@ -107,8 +107,12 @@ pub(super) struct State {
     pub(super) selected: BTreeSet<String>,
     /// The services that commands name in `--start-empty`.
     pub(super) start_empty: BTreeSet<String>,
+    /// Whether deployments have `--dry-run`.
+    pub(super) is_dry_run: bool,
     /// The nodes whose hosts are down. Their backends are not listed.
     pub(super) down: BTreeSet<&'static str>,
+    /// The state with which the agent lists them.
+    pub(super) down_liveness: &'static str,
     /// The drained nodes. Their backends get no traffic.
     pub(super) drained: BTreeSet<&'static str>,
     /// The recorded runs. A run that changes nothing else writes them too.
@@ -138,7 +142,9 @@ impl State {
             skipped: None,
             selected: BTreeSet::new(),
             start_empty: BTreeSet::new(),
+            is_dry_run: false,
             down: BTreeSet::new(),
+            down_liveness: "down",
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
             other_runs: BTreeMap::new(),
@@ -162,6 +168,15 @@ impl State {
     pub(super) fn containers(&self) -> impl Iterator<Item = (&'static str, &Container)> {
         let hosts = self.hosts.iter();
         hosts.flat_map(|(node, host)| host.containers.iter().map(|container| (*node, container)))
+    }
+
+    pub(super) fn containers_of(&self, key: &str) -> Vec<(&'static str, &Container)> {
+        self.containers().filter(|(_, container)| container.service() == key).collect()
+    }
+
+    /// The IDs of all containers, each with the time of its last start.
+    pub(super) fn starts(&self) -> Vec<(&str, Option<Instant>)> {
+        self.containers().map(|(_, container)| (container.id.as_str(), container.started)).collect()
     }
 
     pub(super) fn runs_of(&mut self, project: &str) -> &mut RunHistory {

@@ -42,6 +42,7 @@ pub(super) fn check(subject: &mut dyn Subject, directory: &str) {
     let images = trial.query(HostOperation::InspectImages { references: strings([IMAGE]) });
     trial.image = text(&parse(&images)[0]["Id"]);
     trial.change_files();
+    trial.look_for_missing_things();
     trial.change_images();
     trial.change_containers();
     assert!(trial.transcript == include_str!("repetition.txt"), "it gave:\n{}", trial.transcript);
@@ -126,6 +127,18 @@ impl Trial<'_> {
         self.twice("record an image's origin", &origin, b"");
     }
 
+    fn look_for_missing_things(&mut self) {
+        for (title, name) in [("require a path", "seeded"), ("require a missing path", "absent")] {
+            let required = vec![["path".into(), self.path(name)]];
+            self.twice(title, &HostOperation::CheckMounts { required }, b"");
+        }
+        let cleaned = self.query(HostOperation::InspectCopy { directory: self.path("files/b") });
+        assert_eq!(cleaned.trim(), "missing");
+        let version = |compose: &str| HostOperation::FindCompose { compose: compose.into() };
+        assert_ne!(self.query(version("docker compose")), "");
+        assert_eq!(self.query(version("ovt-absent")), "");
+    }
+
     fn change_images(&mut self) {
         self.watch(Self::images);
         let archive = self
@@ -202,15 +215,7 @@ impl Trial<'_> {
         self.query(HostOperation::UntagImages { tags: strings([IMAGE]) });
         self.watch(Self::containers);
         let mut body = self.inspect()[0]["Config"].clone();
-        let park = HostOperation::Park {
-            id: id.into(),
-            name: "first".into(),
-            parked_name: "parked".into(),
-            directory: self.path("parked"),
-            size: 2,
-            image: self.image.clone(),
-            tag: Some(PARKED_TAG.into()),
-        };
+        let park = self.parking(id);
         self.subject.start_during_parking(id);
         self.twice("park a restarting container whose image has no name", &park, b"{}");
         self.subject.prune_containers();
@@ -243,13 +248,27 @@ impl Trial<'_> {
         self.twice("set the restart policy", &update, b"");
         self.remove("remove a running container", &copy);
 
-        self.query(HostOperation::Stop { id: copy.clone(), name: "first".into() });
+        self.subject.pause(&copy);
+        self.watch(Self::containers);
+        self.twice("park a paused container", &self.parking(&copy), b"{}");
         self.query(HostOperation::TagImage { image: self.image.clone(), name: IMAGE.into() });
         self.watch(Self::containers);
         self.remove("remove", &copy);
         self.create("create", Words::default());
         let last = text(&self.inspect()[0]["Id"]);
         self.remove("remove with an anonymous volume", &last);
+    }
+
+    fn parking(&self, id: &str) -> HostOperation {
+        HostOperation::Park {
+            id: id.into(),
+            name: "first".into(),
+            parked_name: "parked".into(),
+            directory: self.path("parked"),
+            size: 2,
+            image: self.image.clone(),
+            tag: Some(PARKED_TAG.into()),
+        }
     }
 
     fn create(&mut self, title: &str, known: Words) {

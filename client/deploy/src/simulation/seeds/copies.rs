@@ -155,8 +155,6 @@ fn a_service_that_a_deployment_leaves_out_gets_the_edit_later() {
                 json!({"constraints": ["node.hostname == h1"]});
             config["services"]["worker"] = config["services"]["web"].clone();
             let mut file = Rc::into_inner(checkout.resolve(config)).expect("the only reference");
-            file.config["services"]["worker"]["volumes"][0]["source"] =
-                json!(checkout.path(mounted));
             file.input.request.prune = false;
             let file = Rc::new(file);
             if suffix.is_empty() {
