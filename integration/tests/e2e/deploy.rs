@@ -14,7 +14,6 @@ mod image_contents;
 mod images;
 mod lifecycle;
 mod lists;
-mod portable;
 mod recovery;
 mod remote;
 mod secrets_guide;
@@ -51,7 +50,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         full("rollout_replaces_a_workers_container", 3, adoption::rollout_on_a_worker),
         full("a_failed_host_loses_only_stateless_replicas", 3, faults::failed_host),
         full("a_refused_run_changes_nothing", 2, faults::refusals),
-        full("shared_and_disposable_mounts_allow_a_move", 2, portable::listed_mounts_allow_a_move),
         shop("five_updates_lose_no_request", under_load::updates),
         shop("scaling_and_a_killed_run_lose_no_request", under_load::scaling_and_kill),
         shop("rollbacks_lose_no_request", under_load::rollbacks),

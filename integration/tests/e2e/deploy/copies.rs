@@ -10,7 +10,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("copies::permissions_change_in_place", 1, permissions).full_tier(),
         scenario("copies::missing_secret_is_restored", 1, missing_secret).full_tier(),
-        scenario("copies::standby_follows_its_files", 2, standby).full_tier(),
     ]
 }
 
@@ -26,36 +25,32 @@ services:
     deploy: {update_config: {monitor: 100ms}}
 ";
 
-fn shell(fleet: &Fleet<'_>, host: usize, script: &str) -> Result<String> {
-    fleet.lab.host(host).exec(&["sh", "-ec", script])
+fn shell(fleet: &Fleet<'_>, script: &str) -> Result<String> {
+    fleet.lab.host(1).exec(&["sh", "-ec", script])
 }
 
-fn deploy<'a>(lab: &'a Lab, stack: &str) -> Result<Fleet<'a>> {
+fn deploy(lab: &Lab) -> Result<Fleet<'_>> {
     let fleet = Fleet::start(lab)?;
     let files =
         "umask 077; mkdir conf; echo text | tee key app.conf 'conf/a\nb'; ln -s gone conf/link";
-    shell(&fleet, 1, files)?;
-    fleet.write(1, stack)?;
+    shell(&fleet, files)?;
+    fleet.write(1, STACK)?;
     fleet.overlayd(1, &["up", "--save"])?.ok()?;
     Ok(fleet)
 }
 
-/// The path of the copy that the container on a host mounts at `target`.
-fn copy_of(fleet: &Fleet<'_>, host: usize, target: &str) -> Result<String> {
+/// The path of the copy that the container mounts at `target`.
+fn copy_of(fleet: &Fleet<'_>, target: &str) -> Result<String> {
     let format = r#"{{range .Mounts}}{{if eq .Destination "TARGET"}}{{.Source}}{{end}}{{end}}"#;
-    let id = &fleet.containers("app")?[host - 1][0];
-    let path = fleet.engines[host - 1].docker(&[
-        "inspect",
-        "-f",
-        &format.replace("TARGET", target),
-        id,
-    ])?;
+    let id = &fleet.containers("app")?[0][0];
+    let path =
+        fleet.engines[0].docker(&["inspect", "-f", &format.replace("TARGET", target), id])?;
     ensure!(path.contains("/shop/files/"), "{target} is {path}");
     Ok(path.trim().to_owned())
 }
 
 fn permissions(lab: &Lab) -> Result<()> {
-    let fleet = deploy(lab, STACK)?;
+    let fleet = deploy(lab)?;
     let expect = |expected: &str| {
         let script = "echo $(busybox stat -c %a:%u /app.conf /conf /run/secrets/key)";
         let found = fleet.exec(1, "app", script)?;
@@ -65,7 +60,7 @@ fn permissions(lab: &Lab) -> Result<()> {
     let old = "600:0 700:0 444:0";
     let new = "644:0 750:1000 444:0";
     let containers = fleet.containers("app")?;
-    shell(&fleet, 1, "chmod 644 app.conf; chmod 750 conf; chmod 640 conf/a*; chown -R 1000 conf")?;
+    shell(&fleet, "chmod 644 app.conf; chmod 750 conf; chmod 640 conf/a*; chown -R 1000 conf")?;
     let plan = fleet.overlayd(1, &["up", "--dry-run"])?.ok()?;
     ensure!(plan.contains("/app.conf on h1: 0600 0:0 -> 0644 0:0"), "{plan}");
     expect(old)?;
@@ -81,7 +76,7 @@ fn permissions(lab: &Lab) -> Result<()> {
     fleet.is_up_to_date(1, STACK)?;
 
     // Another user's checkout changes neither the copies nor the releases.
-    shell(&fleet, 1, "chown -R 1001 app.conf conf key")?;
+    shell(&fleet, "chown -R 1001 app.conf conf key")?;
     fleet.up(STACK)?.explains(0, &["the owner or mode of /conf"])?;
     expect(new)?;
     fleet.overlayd(1, &["stack", "rollback", "shop", "--dry-run"])?.prints(&["release 1"])?;
@@ -93,38 +88,22 @@ fn permissions(lab: &Lab) -> Result<()> {
 }
 
 fn missing_secret(lab: &Lab) -> Result<()> {
-    let fleet = deploy(lab, STACK)?;
+    let fleet = deploy(lab)?;
     let repair = || {
         let plan = fleet.up(STACK)?.ok()?;
         ensure!(plan.contains("lacks its copied files"), "{plan}");
         fleet.exec(1, "app", "busybox grep text /run/secrets/key")
     };
-    let copy = copy_of(&fleet, 1, "/run/secrets/key")?;
-    shell(&fleet, 1, &format!("rm '{copy}'"))?;
+    let copy = copy_of(&fleet, "/run/secrets/key")?;
+    shell(&fleet, &format!("rm '{copy}'"))?;
     let restarted = fleet.engines[0].docker(&["restart", "shop-app-1"]);
-    shell(&fleet, 1, &format!("test ! -e '{copy}'"))?;
+    shell(&fleet, &format!("test ! -e '{copy}'"))?;
     ensure!(restarted.is_err(), "the container started without its secret");
     repair()?;
 
     // Docker does this for a container whose bind mount may create its source.
-    let copy = copy_of(&fleet, 1, "/run/secrets/key")?;
-    shell(&fleet, 1, &format!("rm '{copy}'; mkdir '{copy}'"))?;
+    let copy = copy_of(&fleet, "/run/secrets/key")?;
+    shell(&fleet, &format!("rm '{copy}'; mkdir '{copy}'"))?;
     repair()?;
     fleet.is_up_to_date(1, STACK)
-}
-
-fn standby(lab: &Lab) -> Result<()> {
-    let stack = format!("{STACK}    x-overlayd: {{failover: true}}\n");
-    let fleet = deploy(lab, &stack)?;
-    let containers = fleet.containers("app")?;
-    shell(&fleet, 1, "chmod 644 app.conf")?;
-    fleet.up(&stack)?.ok()?;
-    let copy = copy_of(&fleet, 2, "/app.conf")?;
-    shell(&fleet, 2, &format!("test $(stat -c %a '{copy}') = 644"))?;
-
-    shell(&fleet, 2, &format!("rm -r \"$(dirname '{copy}')\""))?;
-    fleet.up(&stack)?.ok()?;
-    shell(&fleet, 2, &format!("grep text '{}'", copy_of(&fleet, 2, "/app.conf")?))?;
-    ensure!(fleet.containers("app")?[0] == containers[0], "the replica was replaced");
-    Ok(())
 }

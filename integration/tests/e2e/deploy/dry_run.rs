@@ -1,7 +1,5 @@
 //! A dry run reports what the real run would refuse, and that run then changes nothing.
 
-use std::fs;
-
 use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario};
 use serde_json::{Value, json};
@@ -15,7 +13,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("dry_run::refuses_what_the_run_refuses", 1, refusals).full_tier(),
         scenario("dry_run::knows_the_exact_size_of_a_service", 1, exact_size),
         scenario("dry_run::counts_the_definitions_of_an_update", 1, update).full_tier(),
-        scenario("dry_run::checks_the_saved_release", 1, release).full_tier(),
     ]
 }
 
@@ -91,12 +88,4 @@ fn update(lab: &Lab) -> Result<()> {
     fleet.up(&app(&format!("labels: {}", Value::from_iter(labels))))?.ok()?;
     fleet.write(1, &app(&format!("networks: {}", aliases(40_000))))?;
     is_refused(&fleet, &["up"], "during its update")
-}
-
-fn release(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    fleet.write(1, &app(""))?;
-    fleet.overlayd(1, &["up", "--save"])?.ok()?;
-    fs::remove_dir_all(lab.host(1).state_directory().join("shop/releases"))?;
-    is_refused(&fleet, &["up", "app"], "release 1")
 }

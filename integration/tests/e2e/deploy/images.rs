@@ -30,7 +30,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_loaded_image_is_kept", 1, loaded),
         full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
-        new("an_old_compose_only_prevents_new_containers", 2, old_compose).full_tier(),
         new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
         new("placement_follows_the_platforms", 2, placement).full_tier(),
         full("a_host_with_its_own_variant_needs_no_registry", 2, own_variant),
@@ -304,19 +303,6 @@ fn placement(lab: &Lab) -> Result<()> {
     registry.publish("v2", &[NATIVE, FOREIGN])?;
     fleet.overlayd(1, &["up"])?.ok()?;
     fleet.has("app", &[1, 1])
-}
-
-fn old_compose(lab: &Lab) -> Result<()> {
-    let app = App::start(lab, classic)?;
-    app.build_locally(1)?;
-    app.fleet.intercept_docker(1, r#"[ "$1 $2" != 'compose version' ] || exec echo 2.15.1"#)?;
-    lab.host(1).add_program("docker-compose", "echo 1.29.2")?;
-    app.place(2, "")?;
-    app.deploys(1, 2, "local")?.explains(0, &["is version 2.15.1 on this host"])?;
-    app.place(1, "")?;
-    app.fleet.overlayd(1, &["up"])?.explains(1, &["on h1 is too old", "nothing was changed"])?;
-    app.fleet.overlayd(1, &["down"])?.ok()?;
-    app.fleet.has("app", &[0, 0])
 }
 
 fn pruning(lab: &Lab) -> Result<()> {

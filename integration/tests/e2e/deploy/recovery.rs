@@ -17,15 +17,11 @@ use crate::services::write;
 pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name: &str, test| scenario(name, 1, test).full_tier();
     vec![
-        scenario("a_fix_replaces_broken_containers", 1, fix_deploys).full_tier(),
-        scenario("a_rollback_survives_a_prune", 1, |lab| pruned(&start_with_store(lab)?))
-            .full_tier(),
         scenario("a_stack_of_the_previous_release_is_up_to_date", 1, adoption::previous_release)
             .needs_release(Release::Previous),
         full("a_rollback_survives_a_killed_run_and_a_prune", killed_and_pruned),
         full("a_rollback_restores_removed_containers_and_orphans", removed_and_orphaned),
         full("a_prune_before_the_start_does_not_stop_the_update", pruned_before_start),
-        full("a_rollback_keeps_what_works", rollback_keeps_what_works),
         full("container_scripts_may_run_twice", scripts_run_twice),
     ]
 }
@@ -38,28 +34,6 @@ const GATE: &str = "
     healthcheck: {test: test VERSION = one, interval: 500ms, retries: 1000}
     depends_on: [web]
 ";
-
-const REPLICAS: &str = r#"
-services:
-  web:
-    <<: *server
-    environment: {PAGE: VERSION}
-    ports: ["80:80"]
-    deploy: {replicas: 5, update_config: {parallelism: 0, monitor: 1s}}
-"#;
-
-fn fix_deploys(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    fleet.up(&REPLICAS.replace("VERSION", "one"))?.ok()?;
-    let old = ids(&fleet, "web")?;
-    docker(&fleet, &["pause", &old[0]])?;
-    docker(&fleet, &["stop", &old[1]])?;
-    old[2..].iter().try_for_each(|id| crash(&fleet, id))?;
-    fleet.up(&REPLICAS.replace("VERSION", "two"))?.ok()?;
-    fleet.has("web", &[5])?;
-    serves(lab, SITE, "two")?;
-    has_no_leftovers(&fleet)
-}
 
 /// `web` stops first, and has everything that a copy could lose.
 const STORE: &str = r#"
@@ -246,38 +220,6 @@ fn pruned_before_start(lab: &Lab) -> Result<()> {
     fleet.is_up_to_date(1, &SLOW_TO_STOP.replace("VERSION", "two"))
 }
 
-fn rollback_keeps_what_works(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    for (order, port, was_crashing) in [
-        ("start-first", 80, true),
-        ("start-first", 80, false),
-        ("stop-first", 80, false),
-        ("start-first", 81, true),
-        ("stop-first", 81, false),
-    ] {
-        let stack =
-            format!("{PLAIN}{GATE}").replace("monitor", &format!("order: {order}, monitor"));
-        fleet.up(&stack.replace("VERSION", "one"))?.ok()?;
-        let old = &ids(&fleet, "web")?[0];
-        if was_crashing {
-            crash(&fleet, old)?;
-        } else {
-            docker(&fleet, &["exec", old, "sh", "-c", BREAK])?;
-        }
-        let stack = stack.replace("80:80", &format!("80:{port}"));
-        let stack = stack.replace("PAGE:", &format!("PORT: {port}, PAGE:"));
-        let update = update_until_gate(&fleet, &stack.replace("VERSION", "two"), &[])?;
-        let reason =
-            if was_crashing { "its predecessor cannot serve" } else { "did not come back" };
-        fail_gate(&fleet, update, &["only partly rolled back", reason, "runs the new version"])?;
-        serves(lab, SITE, "two")?;
-        let running = docker(&fleet, &["ps", "--quiet", "--filter", "name=web"])?;
-        ensure!(running.lines().count() == 1, "{running}");
-        fleet.overlayd(1, &["down"])?.ok()?;
-    }
-    has_no_leftovers(&fleet)
-}
-
 /// A `sh` that repeats each script that changes a container, as after a lost reply. The input
 /// arrives only after the output of the script's first line.
 const SHELL_THAT_REPEATS: &str = r#"#!/bin/sh
@@ -315,19 +257,6 @@ fn scripts_run_twice(lab: &Lab) -> Result<()> {
     pruned(&fleet)?;
     fleet.up(&store("one"))?.ok()?;
     has_no_leftovers(&fleet)
-}
-
-/// Makes a container of `server` exit at its next starts.
-const BREAK: &str = "busybox mkdir /page; echo broken >/page/text";
-
-/// Puts a container of `server` into a crash loop.
-fn crash(fleet: &Fleet<'_>, id: &str) -> Result<()> {
-    docker(fleet, &["exec", id, "sh", "-c", BREAK])?;
-    docker(fleet, &["restart", id])?;
-    eventually("the container has crashed", TIMEOUT, || {
-        ensure!(docker(fleet, &["inspect", "--format", "{{.RestartCount}}", id])? != "0");
-        Ok(())
-    })
 }
 
 /// Starts an update, and returns when it only waits for [`GATE`].

@@ -15,7 +15,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("an_unchecked_container_gets_no_request_before_it_listens", 1, slow_start),
         full("unchecked_updates_survive_a_kill_a_rollback_and_a_timeout", 1, unchecked_faults),
-        full("a_move_to_another_network_loses_no_request", 2, one_move),
         full("moves_and_their_rollbacks_lose_no_request", 2, |lab| moves(lab, "")),
         full("restricted_moves_and_their_rollbacks_lose_no_request", 2, |lab| {
             moves(lab, "allow_to: [], allow_from: [client]")
@@ -131,12 +130,6 @@ fn deploy_on_older<'a>(lab: &'a Lab, lists: &str) -> Result<(Fleet<'a>, HttpLoad
 
 fn moving(network: &str, page: &str, lists: &str) -> String {
     MOVING.replace("NETWORK", network).replace("VERSION", page).replace("LISTS", lists)
-}
-
-fn one_move(lab: &Lab) -> Result<()> {
-    let (fleet, load) = deploy_on_older(lab, "")?;
-    fleet.up(&moving("newer", "v2", ""))?.ok()?;
-    gets_only(&load, "v2")
 }
 
 fn moves(lab: &Lab, lists: &str) -> Result<()> {

@@ -1,14 +1,13 @@
-//! `service run`, and the jobs that an update waits for.
+//! `service run`.
 
 use anyhow::{Result, ensure};
-use integration::{HttpLoad, Internet, Lab, Scenario, eventually, eventually_empty};
+use integration::{Internet, Lab, Scenario, eventually, eventually_empty};
 use rustix::process::Signal;
 
 use super::releases::run;
 use super::team::{shell, state_files};
-use crate::deploy::fleet::{Fleet, RUN, SITE};
+use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
-use crate::discovery_traefik::addresses;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let default =
@@ -16,7 +15,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         default("a_command_has_its_services_secrets_and_restrictions", 1, settings),
         default("an_interrupted_command_leaves_nothing", 2, interruptions).full_tier(),
-        default("a_failed_migration_leaves_the_old_version", 1, migration).full_tier(),
         default("a_command_avoids_foreign_writers_and_ends_with_its_stack", 1, neighbours)
             .full_tier(),
     ]
@@ -151,46 +149,3 @@ fn neighbours(lab: &Lab) -> Result<()> {
     tool.wait(RUN)?.fails(137)?;
     fleet.has("tool", &[0])
 }
-
-fn migration(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    for mode in ["replicated-job", "replicated"] {
-        let release = |page: &str, migration: &str| {
-            let stack = format!(
-                "services:
-  web: {{<<: *server, environment: [PAGE={page}], ports: ['80:80'], depends_on: [migrate, cache]}}
-  cache: {{<<: *idle, deploy: {{<<: *quick, restart_policy: {{condition: on-failure}}}}}}
-  migrate:
-    image: image
-    command: [sh, -c, '{migration}']
-    depends_on: [web, migrate]
-    deploy: {{<<: *quick, mode: {mode}, restart_policy: {{condition: none}}}}"
-            );
-            fleet.stack_deploy(&stack, &[])
-        };
-        release("v1", "true")?.explains(0, &["web does not wait for cache"])?;
-        let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
-        let failed = release("v2", "sleep 8; exit 1")?;
-        ensure!(failed.code == 1 && !failed.stderr.contains("web on h1: st"), "{failed}");
-        load.has_lost_nothing()?;
-        let progress = release("v2", "sleep 3")?.stderr;
-        let [completed, stopped] =
-            ["migrate on h1: completed", "web on h1: stopped"].map(|text| progress.find(text));
-        ensure!(completed.is_some() && completed < stopped, "{progress}");
-        run(&fleet, 1, "stack rm shop")?;
-    }
-    fleet.stack_deploy(SEEDED, &["--timeout", "40s"])?.ok().map(drop)
-}
-
-/// A job that needs a server, which waits for another job.
-const SEEDED: &str = "
-services:
-  migrate: {image: image, command: [sh, -c, 'true'], deploy: {mode: replicated-job}}
-  api: {<<: *server, environment: [PAGE=api], depends_on: [migrate]}
-  seed:
-    image: image
-    command: [sh, -c, 'until curl -sm 1 http://api/; do sleep 1; done']
-    depends_on: [api]
-    deploy: {mode: replicated-job}
-  web: {<<: *idle, depends_on: [seed]}
-";

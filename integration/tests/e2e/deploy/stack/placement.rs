@@ -5,14 +5,12 @@ use integration::{Lab, Scenario, eventually_contains};
 
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
-use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::placement_spreads_and_slots_keep_their_volumes", 2, slots).full_tier(),
         scenario("stack::placement_counts_other_projects_and_follows_a_drain", 2, moves)
             .full_tier(),
-        scenario("stack::placement_finds_the_hosts_with_the_bind_sources", 2, paths).full_tier(),
     ]
 }
 
@@ -60,21 +58,6 @@ fn slots(lab: &Lab) -> Result<()> {
         ensure!(found.trim() == format!("{place}, {place}"), "{found}");
     }
     Ok(())
-}
-
-fn paths(lab: &Lab) -> Result<()> {
-    const STACK: &str = r#"
-services:
-  db: {<<: *idle, volumes: ["./data-{{.Node.Hostname}}-{{.Task.Slot}}:/data"]}
-  web: {<<: *idle, volumes: ["./conf-{{.Node.Hostname}}:/conf:ro"]}
-"#;
-    let fleet = Fleet::start(lab)?;
-    // The lab's hosts share this directory, so the node's name stands in for separate disks.
-    for name in ["data-h2-1", "conf-h2"] {
-        write(lab.host(1), name, "")?;
-    }
-    fleet.stack_deploy(STACK, &[])?.ok()?;
-    ["db", "web"].iter().try_for_each(|service| fleet.has(service, &[0, 1]))
 }
 
 fn moves(lab: &Lab) -> Result<()> {

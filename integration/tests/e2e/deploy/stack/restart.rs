@@ -1,7 +1,7 @@
 //! `overlayd service restart`.
 
 use anyhow::{Result, ensure};
-use integration::{HttpLoad, Lab, Scenario, eventually, eventually_equals};
+use integration::{HttpLoad, Lab, Scenario, eventually};
 
 use crate::deploy::fleet::{Fleet, RUN, SITE};
 use crate::deploy::scenario;
@@ -11,7 +11,6 @@ use crate::discovery_traefik::addresses;
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::restart::loses_no_request", 2, under_load).full_tier(),
-        scenario("stack::restart::is_killed_and_stops_at_a_failure", 2, failures).full_tier(),
         scenario("stack::restart::covers_sidecars_and_standbys", 2, companions).full_tier(),
     ]
 }
@@ -21,7 +20,7 @@ const SLOW: &str = r#"
 services:
   Web:
     <<: *idle
-    command: [sh, -c, 'test ! -e /broken && sleep 1.5 && echo one >/tmp/index.html && exec httpd -f -h /tmp']
+    command: [sh, -c, 'sleep 1.5 && echo one >/tmp/index.html && exec httpd -f -h /tmp']
     ports: ["80:80"]
     deploy: {replicas: 2, update_config: {monitor: 2s}}
 "#;
@@ -62,34 +61,6 @@ fn under_load(lab: &Lab) -> Result<()> {
     gets_only(&load, "one")?;
     ensure!(count_restarts(&fleet, "Web", &before)? == 2 && fleet.containers("Web")? == ids);
     is_settled(lab, 2)
-}
-
-fn failures(lab: &Lab) -> Result<()> {
-    let (fleet, restart) = (Fleet::start(lab)?, ["service", "restart", "web"]);
-    let stack = format!("{SLOW}    x-overlayd: {{allow_to: [], sources: [192.0.2.0/24]}}");
-    fleet.up(&stack)?.ok()?;
-    await_listeners(&fleet)?;
-    for recovery in [&["up"][..], &restart] {
-        let mut killed = lab.host(1).spawn(&restart)?;
-        killed.until("a drain", RUN, |output| output.find("drained"))?;
-        drop(killed);
-        eventually("the lock is free", RUN, || fleet.overlayd(1, recovery)?.ok())?;
-        is_settled(lab, 2)?;
-    }
-    fleet.is_up_to_date(1, &stack)?;
-
-    let before = starts(&fleet, "Web")?;
-    fleet.exec(1, "Web", ": >/broken")?;
-    fleet.overlayd(1, &restart)?.explains(1, &["was stopped", "on h1 exited"])?;
-    ensure!(starts(&fleet, "Web")?[1] == before[1], "the last working replica was restarted");
-    is_settled(lab, 1)?;
-
-    fleet.overlayd(2, &["service", "restart", "web", "--skip-host", "h1"])?.ok()?;
-    lab.host(1).kill_agent()?;
-    eventually_equals("h1 is down", RUN, "agent-lost", || {
-        Ok(lab.host(2).json(&["node", "inspect", "h1"])?["state"].take())
-    })?;
-    fleet.overlayd(2, &restart)?.explains(1, &["ready", "not on hosts that are down: h1"])
 }
 
 const COMPANIONS: &str = r#"

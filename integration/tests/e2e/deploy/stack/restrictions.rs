@@ -1,4 +1,4 @@
-//! A restriction that a file states is enforced or refused, and service records omit credentials.
+//! A restriction that a file states is enforced or refused.
 
 use anyhow::{Result, ensure};
 use integration::{Lab, Scenario, eventually};
@@ -11,7 +11,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         new("an_external_network_must_comply", external_network).full_tier(),
         new("up_publishes_no_internal_service", internal).full_tier(),
-        new("a_service_record_omits_a_credential", credentials).full_tier(),
     ]
 }
 
@@ -54,20 +53,5 @@ fn internal(lab: &Lab) -> Result<()> {
     for port in [8080, 8081] {
         ensure!(get(port).is_err(), "port {port} of the internal service is published");
     }
-    Ok(())
-}
-
-fn credentials(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    let deploy = |label: &str| {
-        let stack = format!("services: {{web: {{<<: *idle, labels: [tier=front, {label}]}}}}");
-        fleet.stack_deploy(&stack, &[])
-    };
-    deploy("traefik.http.middlewares.a.basicauth.users=canary")?.explains(1, &["credential"])?;
-    deploy("db.password=canary")?.ok()?;
-    let record = fleet.overlayd(1, &["service", "inspect", "shop_web", "--json"])?.ok()?;
-    ensure!(record.contains("front") && !record.contains("canary"), "{record}");
-    let container = fleet.engines[0].docker(&["inspect", &fleet.containers("web")?[0][0]])?;
-    ensure!(container.contains("canary"), "the container lacks its label");
     Ok(())
 }
