@@ -307,6 +307,7 @@ fn undescribed_volume(lab: &Lab) -> Result<()> {
     }
     let inspect = ["image", "inspect", "--format", "{{.Architecture}}", IMAGE];
     ensure!(fleet.engines[0].docker(&inspect)?.is_empty(), "Docker describes the image");
+    fleet.is_up_to_date(1, &app(IMAGE, 1, ""))?;
     prints(&fleet, 1, "busybox cat /data/rows", "v1-with-volume\nv2-with-volume")
 }
 
