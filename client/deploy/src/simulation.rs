@@ -37,6 +37,7 @@ mod preflight;
 mod project;
 mod releases;
 mod restarts;
+mod sampling;
 mod scripts;
 mod seed_copies;
 mod seeds;

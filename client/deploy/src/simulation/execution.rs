@@ -17,6 +17,7 @@ use super::faults::{Fault, Steps};
 use super::invariants::{Watch, unrestored};
 use super::outcome::{Command, Outcome};
 use super::project::File;
+use super::sampling::sample;
 use super::state::State;
 use super::transport::Network;
 use super::world::World;
@@ -99,22 +100,18 @@ pub(super) async fn fails(
     outcome
 }
 
-/// The faults that can strike a run. The default tier has every kill, and a sample of the others.
+/// The faults that can strike a run. The default tier has a sample, of which half are kills.
 pub(super) fn fault_points(outcome: &Outcome) -> Vec<(usize, Fault)> {
-    let steps = outcome.steps.iter().enumerate();
-    let all =
-        steps.flat_map(|(number, (_, faults))| faults.iter().map(move |fault| (number, *fault)));
-    let (mut points, others): (Vec<_>, Vec<_>) = all.partition(|(_, fault)| *fault == Fault::Death);
-    let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { 13 };
-    points.extend(others.into_iter().step_by(stride));
-    points
+    let all = outcome.fault_points(&Fault::ALL).into_iter();
+    let (kills, others): (Vec<_>, Vec<_>) = all.partition(|(_, fault)| *fault == Fault::Death);
+    [sample(kills, 6), sample(others, 6)].concat()
 }
 
-/// The state after each kill of `command`.
+/// The state after each kill of `command`. The default tier has a sample.
 pub(super) async fn killed(state: &State, command: Command, file: &Rc<File>) -> Vec<State> {
     let whole = run_unwatched(state, command, file, None).await;
     let mut states = Vec::new();
-    for kill in fault_points(&whole).into_iter().filter(|(_, fault)| *fault == Fault::Death) {
+    for kill in sample(whole.fault_points(&[Fault::Death]), 10) {
         states.push(run_unwatched(state, command, file, Some(kill)).await.state);
     }
     states

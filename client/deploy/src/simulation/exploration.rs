@@ -17,6 +17,7 @@ use super::invariants::{
 };
 use super::outcome::{Command, Outcome};
 use super::project::File;
+use super::sampling::sample;
 use super::state::State;
 
 /// A command, and the state in which it starts.
@@ -78,30 +79,23 @@ impl Case {
     }
 
     /// Runs the command with each fault at each step, and panics if an invariant is violated. The
-    /// default tier takes one in 11 of these fault points. No step has that many faults, so each
-    /// kind of fault gets its turn.
+    /// default tier takes a sample of these fault points.
     pub(super) fn explore(&self) {
-        self.explore_with_stride(11);
+        self.assert_invariants(&Fault::ALL, 10);
     }
 
     /// As [`Self::explore`], with a smaller sample in the default tier.
     pub(super) fn sample(&self) {
-        self.explore_with_stride(47);
+        self.assert_invariants(&Fault::ALL, 4);
     }
 
-    fn explore_with_stride(&self, stride: usize) {
-        let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { stride };
-        let mut numbers = (0..stride).rev().cycle();
-        self.assert_invariants(|_| numbers.next() == Some(0));
-    }
-
-    /// Runs the command with each of these faults at each step, in both tiers.
+    /// As [`Self::explore`], with only these faults.
     pub(super) fn check(&self, faults: &[Fault]) {
-        self.assert_invariants(|fault| faults.contains(fault));
+        self.assert_invariants(faults, 6);
     }
 
-    fn assert_invariants(&self, is_injected: impl FnMut(&Fault) -> bool) {
-        let findings = super::with_paused_clock(self.find_violations(is_injected));
+    fn assert_invariants(&self, faults: &[Fault], sample_size: usize) {
+        let findings = super::with_paused_clock(self.find_violations(faults, sample_size));
         let mut report = String::new();
         for (violation, (count, history)) in &findings.violations {
             writeln!(report, "\n==== {violation} ({count} runs)\n{history}").expect("a string");
@@ -109,7 +103,7 @@ impl Case {
         assert!(report.is_empty(), "{report}");
     }
 
-    async fn find_violations(&self, mut is_injected: impl FnMut(&Fault) -> bool) -> Findings {
+    async fn find_violations(&self, faults: &[Fault], sample_size: usize) -> Findings {
         let mut findings = Findings::default();
         let mut start = State::new();
         (self.setup)(&mut start);
@@ -128,30 +122,27 @@ impl Case {
             &history,
         );
         self.recover(&start, &plain.state, &history, &mut findings).await;
-        let mut points = 0;
-        for (number, (step, faults)) in plain.steps.iter().enumerate() {
-            for &fault in faults.iter().filter(|fault| is_injected(fault)) {
-                points += 1;
-                await_crash_phase(first_start).await;
-                let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
-                assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
-                let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
-                if self.command == Command::Save && self.previous.is_some() {
-                    let is_excused = number == 0 && fault == Fault::Outage;
-                    let is_missing = outcome.state.runs == start.runs && !is_excused;
-                    findings.note(is_missing.then(|| "the run is not recorded".into()), &history);
-                }
-                // Neither of these is a reason to give up.
-                let is_brief = matches!(fault, Fault::Drop | Fault::Prune);
-                let demand = if is_brief { Demand::Completion } else { Demand::Safety };
-                findings
-                    .note(self.judge(&start, &outcome, self.command, &self.file, demand), &history);
-                self.recover(&start, &outcome.state, &history, &mut findings).await;
+        let points = sample(plain.fault_points(faults), sample_size);
+        for &(number, fault) in &points {
+            let (step, _) = &plain.steps[number];
+            await_crash_phase(first_start).await;
+            let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
+            assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
+            let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
+            if self.command == Command::Save && self.previous.is_some() {
+                let is_excused = number == 0 && fault == Fault::Outage;
+                let is_missing = outcome.state.runs == start.runs && !is_excused;
+                findings.note(is_missing.then(|| "the run is not recorded".into()), &history);
             }
+            // Neither of these is a reason to give up.
+            let is_brief = matches!(fault, Fault::Drop | Fault::Prune);
+            let demand = if is_brief { Demand::Completion } else { Demand::Safety };
+            findings.note(self.judge(&start, &outcome, self.command, &self.file, demand), &history);
+            self.recover(&start, &outcome.state, &history, &mut findings).await;
         }
         let steps = plain.steps.len();
         let states = findings.recovered.len();
-        println!("{steps} steps, {points} fault points, {states} end states");
+        println!("{steps} steps, {} fault points, {states} end states", points.len());
         findings
     }
 

@@ -11,6 +11,7 @@ use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
+use super::sampling::sample;
 use super::stacks::*;
 use super::state::State;
 use super::with_paused_clock;
@@ -79,20 +80,17 @@ fn a_switch_and_its_rollback_leave_standbys_wherever_they_are_killed() {
         for (start, file) in [(deployed, next.clone()), (failed_over, with(next, "deploy", deploy))]
         {
             let file = File::new(with_failure(file));
-            let steps = run(&start, Command::Up, &file, None).await.steps;
-            for (number, (name, faults)) in steps.iter().enumerate() {
-                if faults.contains(&Fault::Death) {
-                    let killed =
-                        run(&start, Command::Up, &file, Some((number, Fault::Death))).await;
-                    let records = killed.state.records();
-                    let port = records.services["web"].ports[0].target.to_string();
-                    let has_standby = killed.state.containers().any(|(_, standby)| {
-                        records.lists(standby)
-                            && standby.variable("PORT") == port
-                            && !standby.name.contains("-replaced-")
-                    });
-                    assert!(has_standby, "{number}: {name}");
-                }
+            let whole = run(&start, Command::Up, &file, None).await;
+            for (number, kill) in sample(whole.fault_points(&[Fault::Death]), 8) {
+                let killed = run(&start, Command::Up, &file, Some((number, kill))).await;
+                let records = killed.state.records();
+                let port = records.services["web"].ports[0].target.to_string();
+                let has_standby = killed.state.containers().any(|(_, standby)| {
+                    records.lists(standby)
+                        && standby.variable("PORT") == port
+                        && !standby.name.contains("-replaced-")
+                });
+                assert!(has_standby, "{number}: {}", whole.steps[number].0);
             }
         }
     });

@@ -21,6 +21,18 @@ pub(super) enum Fault {
     Prune,
 }
 
+impl Fault {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Error,
+        Self::LostReply,
+        Self::Hang,
+        Self::Drop,
+        Self::Outage,
+        Self::Death,
+        Self::Prune,
+    ];
+}
+
 /// A call to a host or to the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {

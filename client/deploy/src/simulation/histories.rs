@@ -23,13 +23,16 @@ use std::mem::discriminant;
 use self::generator::generate;
 use self::player::play;
 use self::shrinking::shrink;
+use super::sampling::is_full_tier;
 
-const DEFAULT_HISTORIES: u64 = 40;
+const DEFAULT_TIER_HISTORIES: u64 = 8;
+const FULL_TIER_HISTORIES: u64 = 40;
 
 #[test]
 fn random_histories_break_no_rule() {
     let first = setting("OVERLAYD_HISTORY_SEED", 1);
-    let count = setting("OVERLAYD_HISTORIES", DEFAULT_HISTORIES);
+    let default = if is_full_tier() { FULL_TIER_HISTORIES } else { DEFAULT_TIER_HISTORIES };
+    let count = setting("OVERLAYD_HISTORIES", default);
     let mut totals: BTreeMap<String, usize> = BTreeMap::new();
     let mut failed_seeds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     let mut reported = HashSet::new();

@@ -16,6 +16,7 @@ use super::execution::run_with;
 use super::faults::{Fault, Steps};
 use super::outcome::{Command, Outcome};
 use super::project::File;
+use super::sampling::sample;
 use super::stacks::{service, swarm};
 use super::state::State;
 use super::with_paused_clock;
@@ -242,20 +243,16 @@ fn job_runs_once_wherever_its_run_is_killed_or_pruned() {
             let mut before = Lab::new();
             before.expect(Command::Save, &file("job 1"), 1).await;
             let next = file("job 2");
-            let steps = before.clone().attempt(Command::Save, &next, None).await.steps;
-            for (index, (step, faults)) in steps.iter().enumerate() {
-                for &fault in
-                    faults.iter().filter(|fault| matches!(fault, Fault::Death | Fault::Prune))
-                {
-                    println!("{fault:?} at {step}");
-                    let mut lab = before.clone();
-                    let outcome = lab.attempt(Command::Save, &next, Some((index, fault))).await;
-                    assert!(!matches!(outcome.result, Some(Err(_))), "{}", outcome.output);
-                    let starts = lab.starts.len();
-                    lab.clone().expect(Command::Rollback(Some(1)), &next, starts).await;
-                    lab.prune();
-                    lab.expect(Command::Save, &next, 2).await;
-                }
+            let whole = before.clone().attempt(Command::Save, &next, None).await;
+            for (index, fault) in sample(whole.fault_points(&[Fault::Death, Fault::Prune]), 8) {
+                println!("{fault:?} at {}", whole.steps[index].0);
+                let mut lab = before.clone();
+                let outcome = lab.attempt(Command::Save, &next, Some((index, fault))).await;
+                assert!(!matches!(outcome.result, Some(Err(_))), "{}", outcome.output);
+                let starts = lab.starts.len();
+                lab.clone().expect(Command::Rollback(Some(1)), &next, starts).await;
+                lab.prune();
+                lab.expect(Command::Save, &next, 2).await;
             }
         }
     });

@@ -9,6 +9,7 @@ use super::execution::{run, succeeds};
 use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
+use super::sampling::sample;
 use super::stacks::{replicas, service, swarm, with};
 use super::state::State;
 use super::with_paused_clock;
@@ -39,17 +40,14 @@ async fn after(state: &State, command: Command, file: &Value) -> State {
     outcome.state
 }
 
-/// The states that a command leaves if it is killed at any step.
+/// The states that a command leaves if it is killed at any step. The default tier has a sample.
 async fn after_kills(state: &State, command: Command, file: &Value) -> Vec<(String, State)> {
     let file = File::new(file.clone());
+    let whole = run(state, command, &file, None).await;
     let mut states = Vec::new();
-    for (number, (name, faults)) in
-        run(state, command, &file, None).await.steps.into_iter().enumerate()
-    {
-        if faults.contains(&Fault::Death) {
-            states
-                .push((name, run(state, command, &file, Some((number, Fault::Death))).await.state));
-        }
+    for (number, kill) in sample(whole.fault_points(&[Fault::Death]), 5) {
+        let killed = run(state, command, &file, Some((number, kill))).await;
+        states.push((whole.steps[number].0.clone(), killed.state));
     }
     states
 }

@@ -9,6 +9,7 @@ use crate::simulation::exploration::Case;
 use crate::simulation::faults::Fault;
 use crate::simulation::outcome::{Command, Outcome};
 use crate::simulation::project::File;
+use crate::simulation::sampling::sample;
 use crate::simulation::stacks::*;
 use crate::simulation::state::State;
 use crate::simulation::with_paused_clock;
@@ -68,7 +69,9 @@ fn every_change_of_restrictions_is_deployed_and_rolled_back() {
     with_paused_clock(async {
         for old in 0..variants.len() {
             let start = up(&State::new(), variant(old, "one")).await.state;
-            for new in (0..variants.len()).filter(|new| *new != old) {
+            // With this rotation, the sample has each variant as a successor too.
+            let others = (1..variants.len()).map(|offset| (old + offset) % variants.len());
+            for new in sample(others, 2) {
                 for (name, next, ending) in [
                     ("update", variant(new, "two"), "is deployed"),
                     ("crash", variant(new, "broken"), "was rolled back"),
@@ -142,7 +145,7 @@ fn restriction_ends_before_a_version_without_it_starts() {
             let steps = up(&start, next.clone()).await.steps.len();
             let next = File::new(next);
             let mut checked = 0;
-            for step in 0..steps {
+            for step in sample(0..steps, 12) {
                 let state = run(&start, Command::Up, &next, Some((step, Fault::Death))).await.state;
                 for (node, container) in state.containers() {
                     if container.page() == page && container.started > Some(began) {

@@ -3,16 +3,14 @@
 use super::*;
 use crate::simulation::stacks::{unchecked, web};
 
-/// The clusters that a command leaves if it is killed at any step.
+/// The clusters that a command leaves if it is killed at any step. The default tier has a sample.
 async fn after_kills(before: &Lab, command: Command, file: &Value) -> Vec<(String, Lab)> {
-    let steps = before.clone().attempt(command, file, None).await.steps;
+    let whole = before.clone().attempt(command, file, None).await;
     let mut labs = Vec::new();
-    for (index, (step, faults)) in steps.into_iter().enumerate() {
-        if faults.contains(&Fault::Death) {
-            let mut lab = before.clone();
-            lab.attempt(command, file, Some((index, Fault::Death))).await;
-            labs.push((step, lab));
-        }
+    for (index, kill) in sample(whole.fault_points(&[Fault::Death]), 10) {
+        let mut lab = before.clone();
+        lab.attempt(command, file, Some((index, kill))).await;
+        labs.push((whole.steps[index].0.clone(), lab));
     }
     labs
 }

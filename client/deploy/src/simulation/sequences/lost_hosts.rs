@@ -7,6 +7,7 @@ use crate::simulation::execution::{run, up};
 use crate::simulation::faults::Fault;
 use crate::simulation::outcome::Command;
 use crate::simulation::project::File;
+use crate::simulation::sampling::sample;
 use crate::simulation::stacks::*;
 use crate::simulation::state::State;
 use crate::simulation::with_paused_clock;
@@ -25,23 +26,17 @@ fn a_slot_never_runs_twice_without_an_order_to_stop_the_old_container() {
         let mut failing = with_slots(web("one"));
         failing["services"]["last"] = service("broken", json!({}));
         for file in [with_slots(web("one")), swarm(failing)].map(File::new) {
-            let steps = run(&state, Command::Up, &file, None).await.steps;
-            for (step, (name, faults)) in steps.iter().enumerate() {
-                for fault in
-                    [Fault::Death, Fault::Error].into_iter().filter(|fault| faults.contains(fault))
-                {
-                    let after = run(&state, Command::Up, &file, Some((step, fault))).await.state;
-                    let running = after.containers().filter(|(node, container)| {
-                        *node != "h2"
-                            && container.service() == "web"
-                            && container.works(Instant::now())
-                    });
-                    if running.count() == 2 {
-                        overlaps += 1;
-                        let named =
-                            after.records().deployments["web"].replaced_containers.get("h2");
-                        assert!(named.is_some_and(|ids| ids.contains(&old)), "{fault:?} at {name}");
-                    }
+            let whole = run(&state, Command::Up, &file, None).await;
+            for (step, fault) in sample(whole.fault_points(&[Fault::Death, Fault::Error]), 12) {
+                let (name, _) = &whole.steps[step];
+                let after = run(&state, Command::Up, &file, Some((step, fault))).await.state;
+                let running = after.containers().filter(|(node, container)| {
+                    *node != "h2" && container.service() == "web" && container.works(Instant::now())
+                });
+                if running.count() == 2 {
+                    overlaps += 1;
+                    let named = after.records().deployments["web"].replaced_containers.get("h2");
+                    assert!(named.is_some_and(|ids| ids.contains(&old)), "{fault:?} at {name}");
                 }
             }
         }
