@@ -39,11 +39,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let shop = |name: &str, test| full(name, 3, test).needs(&servers);
     let mut all = vec![
         full("both_versions_keep_their_destinations", 1, lists::update),
-        scenario("no_container_outlives_its_list", 1, lists::rollback_move_and_down),
+        full("no_container_outlives_its_list", 1, lists::rollback_move_and_down),
         full("a_host_without_the_list_starts_no_container", 2, lists::lagging_host),
         scenario("deploys_updates_rolls_back_and_removes", 2, lifecycle::from_up_to_down),
         full("docker_has_the_results_of_the_model", 2, conformance::same_results_as_the_model),
-        scenario("repeated_operations_match_the_model", 1, host_operations::run_twice),
+        full("repeated_operations_match_the_model", 1, host_operations::run_twice),
         full("ten_rounds_raise_no_error", 2, healthy::ten_rounds),
         full("ports_names_and_sidecars_change", 2, lifecycle::structural_changes),
         full("a_compose_stack_keeps_its_data", 2, adoption::data_is_kept),

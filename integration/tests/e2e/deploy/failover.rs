@@ -23,9 +23,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let default = |name: &str, hosts, test| scenario(&format!("failover::{name}"), hosts, test);
     let full = |name: &str, hosts, test| default(name, hosts, test).full_tier();
     vec![
-        default("the_only_managers_replicas_are_replaced", 3, dead_manager::outage_and_return)
+        full("the_only_managers_replicas_are_replaced", 3, dead_manager::outage_and_return)
             .needs(&[&needs()[..], &[Feature::Traefik]].concat()),
-        default("a_pruned_standby_returns_unchanged", 2, prunes::same_settings),
+        full("a_pruned_standby_returns_unchanged", 2, prunes::same_settings),
         full("prunes_do_not_end_failover", 3, |lab| {
             prunes::manager_dies(lab, |host| Engine::start(host))
         }),
@@ -42,9 +42,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("crashes_and_resource_use_are_shown", 1, crashes::out_of_memory),
         full("stop_first_stops_a_running_standby", 2, versions::stop_first),
         full("a_record_controls_only_labelled_containers", 2, authority::forged_record),
-        default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
-        default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
-        default("an_on_failure_server_outlasts_a_shutdown", 1, failed_starts::shutdown),
+        full("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
+        full("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
+        full("an_on_failure_server_outlasts_a_shutdown", 1, failed_starts::shutdown),
         default("a_reboot_starts_only_what_it_has_stopped", 1, failed_starts::only_interrupted)
             .full_tier(),
         full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),

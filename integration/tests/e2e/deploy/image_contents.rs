@@ -12,19 +12,25 @@ const IMAGE: &str = Registry::IMAGE;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
-    let new = |name: &str, hosts, test| scenario(&format!("image_contents::{name}"), hosts, test);
-    let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
+    let full = |name: &str, hosts, test| {
+        scenario(&format!("image_contents::{name}"), hosts, test).full_tier()
+    };
+    let with_current = |name: &str, hosts, test| full(name, hosts, test).needs(&current);
     vec![
-        new("labels_of_an_image_make_no_backend", 1, inherited_labels),
-        new("a_name_without_a_tag_sends_only_latest", 2, untagged_name).full_tier(),
-        new("disposable_volumes_start_fresh_and_are_deleted", 1, volumes),
-        new("an_update_serves_the_new_files_of_a_volume", 2, code_in_volume).full_tier(),
-        new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
-        full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
-        full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers),
-        full("a_volume_that_docker_does_not_describe_keeps_its_data", 1, undescribed_volume),
-        full("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
-        full("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
+        full("labels_of_an_image_make_no_backend", 1, inherited_labels),
+        full("a_name_without_a_tag_sends_only_latest", 2, untagged_name),
+        full("disposable_volumes_start_fresh_and_are_deleted", 1, volumes),
+        full("an_update_serves_the_new_files_of_a_volume", 2, code_in_volume),
+        full("a_dry_run_fetches_one_manifest", 1, dry_run),
+        with_current("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
+        with_current("a_pull_that_skips_layers_is_deployed", 1, skipped_layers),
+        with_current(
+            "a_volume_that_docker_does_not_describe_keeps_its_data",
+            1,
+            undescribed_volume,
+        ),
+        with_current("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
+        with_current("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
     ]
 }
 

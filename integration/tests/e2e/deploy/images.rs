@@ -18,26 +18,25 @@ pub(super) const FOREIGN: &str = if IS_AMD64 { "arm64" } else { "amd64" };
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
-    let new = |name: &str, hosts, test| scenario(&format!("images::{name}"), hosts, test);
-    let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
+    let full =
+        |name: &str, hosts, test| scenario(&format!("images::{name}"), hosts, test).full_tier();
+    let with_current = |name: &str, hosts, test| full(name, hosts, test).needs(&current);
     vec![
-        new("a_tag_is_followed", 1, |lab| tag(lab, classic)),
-        new("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd))
-            .full_tier()
-            .needs(&current),
-        full("a_second_manager_deploys_no_older_image", 2, |lab| managers(lab, classic)),
-        full("a_second_manager_with_containerd", 2, |lab| managers(lab, containerd)),
-        full("a_loaded_image_is_kept", 1, loaded),
-        full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
-        full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
-        new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
-        new("placement_follows_the_platforms", 2, placement).full_tier(),
-        full("a_host_with_its_own_variant_needs_no_registry", 2, own_variant),
-        full("an_unrecorded_image_follows_its_tag", 2, |lab| unrecorded(lab, classic)),
-        full("an_unrecorded_image_with_containerd", 2, |lab| unrecorded(lab, containerd)),
-        full("superseded_images_can_be_pruned", 2, pruning),
-        full("a_stalled_pull_or_transfer_ends", 2, stalls),
-        full("a_transfer_survives_a_dropped_connection", 2, dropped_connection),
+        full("a_tag_is_followed", 1, |lab| tag(lab, classic)),
+        with_current("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd)),
+        with_current("a_second_manager_deploys_no_older_image", 2, |lab| managers(lab, classic)),
+        with_current("a_second_manager_with_containerd", 2, |lab| managers(lab, containerd)),
+        with_current("a_loaded_image_is_kept", 1, loaded),
+        with_current("architectures_are_respected", 2, |lab| architectures(lab, classic)),
+        with_current("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
+        full("an_emulated_architecture_is_accepted", 1, emulation),
+        full("placement_follows_the_platforms", 2, placement),
+        with_current("a_host_with_its_own_variant_needs_no_registry", 2, own_variant),
+        with_current("an_unrecorded_image_follows_its_tag", 2, |lab| unrecorded(lab, classic)),
+        with_current("an_unrecorded_image_with_containerd", 2, |lab| unrecorded(lab, containerd)),
+        with_current("superseded_images_can_be_pruned", 2, pruning),
+        with_current("a_stalled_pull_or_transfer_ends", 2, stalls),
+        with_current("a_transfer_survives_a_dropped_connection", 2, dropped_connection),
     ]
 }
 

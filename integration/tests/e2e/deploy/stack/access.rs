@@ -15,7 +15,7 @@ use crate::deploy::{needs, scenario};
 pub(super) fn scenarios() -> Vec<Scenario> {
     let servers = [&needs()[..], &[Feature::Servers]].concat();
     vec![
-        scenario("stack::access::exec_and_forward_reach_replicas", 2, exec_and_forward),
+        scenario("stack::access::exec_and_forward_reach_replicas", 2, exec_and_forward).full_tier(),
         scenario("stack::access::psql_follows_a_replaced_database", 2, database)
             .full_tier()
             .needs(&servers),

@@ -10,7 +10,7 @@ use crate::deploy::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::jobs::a_prune_repeats_no_job", 1, prune),
+        scenario("stack::jobs::a_prune_repeats_no_job", 1, prune).full_tier(),
         scenario("stack::jobs::only_a_stopped_batch_fails_over", 2, failover).full_tier(),
         scenario("stack::jobs::a_lost_host_repeats_no_job", 2, lost_host).full_tier(),
         scenario("stack::jobs::a_shutdown_of_docker_is_no_completion", 1, shutdown).full_tier(),

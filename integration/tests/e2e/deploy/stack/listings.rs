@@ -11,7 +11,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
     let shells = [&needs()[..], &[Feature::Packages]].concat();
     vec![
-        scenario("stack::listings::scripts_get_the_output_of_docker", 2, as_docker),
+        scenario("stack::listings::scripts_get_the_output_of_docker", 2, as_docker).full_tier(),
         scenario("stack::listings::real_swarm_prints_the_same", 1, real_swarm)
             .full_tier()
             .needs(&current),

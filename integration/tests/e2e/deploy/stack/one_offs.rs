@@ -10,13 +10,13 @@ use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    let default =
-        |name: &str, hosts, test| scenario(&format!("stack::one_offs::{name}"), hosts, test);
+    let full = |name: &str, hosts, test| {
+        scenario(&format!("stack::one_offs::{name}"), hosts, test).full_tier()
+    };
     vec![
-        default("a_command_has_its_services_secrets_and_restrictions", 1, settings),
-        default("an_interrupted_command_leaves_nothing", 2, interruptions).full_tier(),
-        default("a_command_avoids_foreign_writers_and_ends_with_its_stack", 1, neighbours)
-            .full_tier(),
+        full("a_command_has_its_services_secrets_and_restrictions", 1, settings),
+        full("an_interrupted_command_leaves_nothing", 2, interruptions),
+        full("a_command_avoids_foreign_writers_and_ends_with_its_stack", 1, neighbours),
     ]
 }
 

@@ -12,7 +12,8 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs),
+        scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs)
+            .full_tier(),
         scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, older_stack)
             .full_tier()
             .needs_release(Release::Previous),

@@ -13,33 +13,29 @@ use crate::deploy::images::containerd;
 use crate::deploy::{needs, scenario};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    let default =
-        |name: &str, hosts, test| scenario(&format!("stack::volumes::{name}"), hosts, test);
+    let full = |name: &str, hosts, test| {
+        scenario(&format!("stack::volumes::{name}"), hosts, test).full_tier()
+    };
     vec![
-        default("a_move_keeps_all_attributes", 2, |lab| attributes(&Fleet::start(lab)?)),
-        default("a_move_works_with_the_containerd_store", 2, |lab| {
+        full("a_move_keeps_all_attributes", 2, |lab| attributes(&Fleet::start(lab)?)),
+        full("a_move_works_with_the_containerd_store", 2, |lab| {
             attributes(&Fleet::start_with(lab, containerd)?)
         })
-        .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat())
-        .full_tier(),
-        default("a_failed_or_killed_move_loses_nothing", 2, failures).full_tier(),
-        default("a_busy_volume_is_copied_ahead_without_its_holes", 2, |lab| busy(lab, None))
-            .full_tier(),
-        default("rsync_copies_alone_to_a_host_without_patch_blocks", 2, |lab| {
+        .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat()),
+        full("a_failed_or_killed_move_loses_nothing", 2, failures),
+        full("a_busy_volume_is_copied_ahead_without_its_holes", 2, |lab| busy(lab, None)),
+        full("rsync_copies_alone_to_a_host_without_patch_blocks", 2, |lab| {
             busy(lab, Some("exit 2"))
-        })
-        .full_tier(),
-        default("rsync_copies_alone_if_docker_cannot_mount_the_binary", 2, |lab| {
+        }),
+        full("rsync_copies_alone_if_docker_cannot_mount_the_binary", 2, |lab| {
             busy(lab, Some("echo /ovt-missing; exit"))
-        })
-        .full_tier(),
-        default("rsync_copies_alone_if_the_binary_cannot_run_in_the_helper", 2, |lab| {
+        }),
+        full("rsync_copies_alone_if_the_binary_cannot_run_in_the_helper", 2, |lab| {
             busy(lab, Some("echo /bin/false; exit"))
-        })
-        .full_tier(),
-        default("a_move_that_cannot_succeed_stops_nothing", 2, refusals).full_tier(),
-        default("an_interrupted_move_names_its_command", 2, interruption).full_tier(),
-        default("a_node_retires_once_its_data_is_adopted", 2, adoption).full_tier(),
+        }),
+        full("a_move_that_cannot_succeed_stops_nothing", 2, refusals),
+        full("an_interrupted_move_names_its_command", 2, interruption),
+        full("a_node_retires_once_its_data_is_adopted", 2, adoption),
     ]
 }
 
