@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dns::Zones;
@@ -11,92 +11,17 @@ use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::rdata::{A, CNAME, NULL, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::support;
+use crate::mock_upstream::{
+    HOUR, NEVER, Script, Upstream, address, answer_to, missing, next_message, send,
+    serve_with_manual_upstream, upstream,
+};
 use crate::test_server::{
     TIMEOUT, TestServer, addresses, ask_on, ask_udp, query, serve, serve_before,
     within_timer_budget, zones,
 };
-
-const HOUR: Duration = Duration::from_secs(3600);
-/// Timers that never expire, so that a stalled machine cannot change the result of a test.
-pub(crate) const NEVER: Timers =
-    Timers { retransmit_after: HOUR, head_start: HOUR, unresponsive_after: HOUR, timeout: HOUR };
-
-/// Builds a mock upstream's reply. `None` drops the query.
-pub(crate) type Script = fn(&Query, &mut Message) -> Option<()>;
-
-/// A mock upstream on loopback, for UDP and TCP. It counts UDP queries.
-pub(crate) struct Upstream {
-    pub(crate) at: SocketAddr,
-    pub(crate) asked: Arc<AtomicUsize>,
-    tasks: [AbortHandle; 2],
-}
-
-impl Drop for Upstream {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
-    }
-}
-
-pub(crate) async fn upstream(script: Script) -> Upstream {
-    let (at, udp, tcp) = support::sockets();
-    udp.set_nonblocking(true).unwrap();
-    tcp.set_nonblocking(true).unwrap();
-    let (udp, tcp) = (UdpSocket::from_std(udp).unwrap(), TcpListener::from_std(tcp).unwrap());
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counter = asked.clone();
-    let datagrams = tokio::spawn(async move {
-        let mut buffer = [0; 4096];
-        loop {
-            let (len, from) = udp.recv_from(&mut buffer).await.unwrap();
-            counter.fetch_add(1, Ordering::SeqCst);
-            if let Some(mut reply) = scripted(&buffer[..len], script) {
-                if reply.answers.len() > 20 {
-                    reply.answers.clear();
-                    reply.metadata.truncation = true;
-                }
-                udp.send_to(&reply.to_vec().unwrap(), from).await.unwrap();
-            }
-        }
-    });
-    let streams = tokio::spawn(async move {
-        let mut connections = JoinSet::new();
-        loop {
-            let (mut stream, _) = tcp.accept().await.unwrap();
-            connections.spawn(async move {
-                while let Ok(len) = stream.read_u16().await {
-                    let mut packet = vec![0; usize::from(len)];
-                    stream.read_exact(&mut packet).await.unwrap();
-                    let Some(reply) = scripted(&packet, script) else { continue };
-                    let reply = reply.to_vec().unwrap();
-                    stream.write_u16(reply.len().try_into().unwrap()).await.unwrap();
-                    stream.write_all(&reply).await.unwrap();
-                }
-            });
-        }
-    });
-    Upstream { at, asked, tasks: [datagrams.abort_handle(), streams.abort_handle()] }
-}
-
-fn scripted(packet: &[u8], script: Script) -> Option<Message> {
-    let asked = Message::from_vec(packet).unwrap();
-    let mut reply = Message::response(asked.metadata.id, OpCode::Query);
-    reply.metadata.recursion_available = true;
-    reply.add_query(asked.queries[0].clone());
-    script(&asked.queries[0], &mut reply)?;
-    Some(reply)
-}
-
-pub(crate) fn address(question: &Query, reply: &mut Message) -> Option<()> {
-    let data = RData::A(A::new(192, 0, 2, 7));
-    reply.add_answer(Record::from_rdata(question.name().clone(), 300, data));
-    Some(())
-}
 
 #[tokio::test]
 async fn foreign_name_goes_upstream_once_and_keeps_its_lifetime_and_case() {
@@ -110,26 +35,6 @@ async fn foreign_name_goes_upstream_once_and_keeps_its_lifetime_and_case() {
         assert!(!reply.metadata.authoritative);
     }
     assert_eq!(upstream.asked.load(Ordering::SeqCst), 1, "the second comes from the cache");
-}
-
-/// Starts a server whose upstream is a socket that the test operates.
-async fn serve_with_manual_upstream() -> (TestServer, UdpSocket) {
-    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    (serve(&zones(upstream.local_addr().ok()), Forwarder::with_timers(NEVER)), upstream)
-}
-
-async fn next_message(socket: &UdpSocket) -> (Message, SocketAddr) {
-    let mut buffer = [0; 4096];
-    let (len, from) = timeout(TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
-    (Message::from_vec(&buffer[..len]).unwrap(), from)
-}
-
-async fn send(socket: &UdpSocket, message: &Message, to: SocketAddr) {
-    socket.send_to(&message.to_vec().unwrap(), to).await.unwrap();
-}
-
-fn answer_to(asked: &Message) -> Message {
-    scripted(&asked.to_vec().unwrap(), address).unwrap()
 }
 
 #[tokio::test]
@@ -366,11 +271,6 @@ async fn split_horizon(first: Script, timers: Timers) -> (TestServer, [Upstream;
     let mut zones = zones(None);
     zones.upstreams.servers = upstreams.iter().map(|upstream| upstream.at).collect();
     (serve(&zones, Forwarder::with_timers(timers)), upstreams)
-}
-
-pub(crate) fn missing(_: &Query, reply: &mut Message) -> Option<()> {
-    reply.metadata.response_code = ResponseCode::NXDomain;
-    Some(())
 }
 
 #[tokio::test]

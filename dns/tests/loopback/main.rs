@@ -4,6 +4,7 @@
 
 mod domain;
 mod forwarding;
+mod mock_upstream;
 mod restricted;
 mod server;
 mod stub;

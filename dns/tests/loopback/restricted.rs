@@ -8,7 +8,7 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, CNAME, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::forwarding::{NEVER, upstream};
+use crate::mock_upstream::{NEVER, upstream};
 use crate::test_server::{ask_udp, query, serve, zones};
 
 /// `www.test` has a complete chain, `partial.test` one that the client must follow, and `loop.test`

@@ -11,7 +11,7 @@ use hickory_proto::rr::rdata::{A, NS};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::time::timeout;
 
-use crate::forwarding::{NEVER, Script, address, missing, upstream};
+use crate::mock_upstream::{NEVER, Script, address, missing, upstream};
 use crate::test_server::TIMEOUT;
 
 /// The addresses of a name, and whether the second server was asked. That server has one address.
