@@ -16,11 +16,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::support;
 
 /// Starts a server. Returns its address, its records, and a guard that stops it.
-async fn serve(names: u32) -> (SocketAddr, SharedDomain, DropGuard) {
+pub(crate) async fn serve(names: u32) -> (SocketAddr, SharedDomain, DropGuard) {
     let (at, udp, tcp) = support::sockets();
     let domain = SharedDomain::default();
     let key: TransferKey = KEY.parse().unwrap();
-    let settings = DomainSettings { keys: vec![key], ..DomainSettings::default() };
+    let subnets = ["10.128.0.0/20".parse().unwrap()].into();
+    let settings = DomainSettings { keys: vec![key], subnets };
     domain.apply(ZonesChange::whole(&zones(names)), Some(settings));
     let server = DomainServer::new(Sockets { udp, tcp }, domain.clone()).unwrap();
     let cancel = CancellationToken::new();
@@ -130,16 +131,13 @@ async fn zone_transfer_requires_a_tsig_key() {
 }
 
 #[tokio::test]
-async fn a_client_may_have_sixteen_connections() {
+async fn each_24_of_a_subnet_is_a_reverse_zone() {
     let (at, _domain, _end) = serve(1).await;
-    let packet = query("web-0.app.overlay.internal.", RecordType::A).to_vec().unwrap();
-    let mut open = Vec::new();
-    for _ in 0..16 {
-        let mut stream = TcpStream::connect(at).await.unwrap();
-        stream.write_u16(packet.len() as u16).await.unwrap();
-        stream.write_all(&packet).await.unwrap();
-        stream.read_u16().await.expect("a reply");
-        open.push(stream);
+    for third_octet in 0..=16 {
+        let zone = format!("{third_octet}.128.10.in-addr.arpa.");
+        let messages = copy(at, &zone, Some(b"0123456789abcdef")).await;
+        let expected = if third_octet < 16 { ResponseCode::NoError } else { ResponseCode::NotAuth };
+        assert_eq!(messages[0].metadata.response_code, expected, "{zone}");
     }
 }
 

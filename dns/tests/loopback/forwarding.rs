@@ -8,14 +8,14 @@ use std::time::Duration;
 use dns::Zones;
 use dns::server::{Forwarder, Timers};
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::opt::EdnsOption;
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::rdata::{A, CNAME, NULL, SOA};
-use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::mock_upstream::{
-    HOUR, NEVER, Script, Upstream, address, answer_to, missing, next_message, send,
+    HOUR, NEVER, Script, Upstream, address, answer_to, missing, next_message, refuses, send,
     serve_with_manual_upstream, upstream,
 };
 use crate::test_server::{
@@ -72,10 +72,11 @@ async fn flags_options_and_all_sections_are_passed_on_and_cached_by_flags() {
     let signature = [&[0, 1, 13, 2][..], &[1; 14], b"\x07example\0", &[7; 64]].concat();
     let signature = RData::Unknown { code: RecordType::RRSIG, rdata: NULL::with(signature) };
     let signature = Record::from_rdata(Name::root(), 3600, signature);
-    for flag in ["none", "DO", "AD", "CD"] {
+    for flag in ["none", "DO", "AD", "CD", "no RD"] {
         let (mut question, mut edns) = (query("signed.example.", RecordType::A), Edns::new());
         question.metadata.authentic_data = flag == "AD";
         question.metadata.checking_disabled = flag == "CD";
+        question.metadata.recursion_desired = flag != "no RD";
         edns.set_max_payload(1232).set_dnssec_ok(flag == "DO");
         edns.options_mut().insert(EdnsOption::Unknown(65001, vec![1, 2]));
         question.set_edns(edns);
@@ -103,6 +104,33 @@ async fn flags_options_and_all_sections_are_passed_on_and_cached_by_flags() {
 }
 
 #[tokio::test]
+async fn options_of_one_hop_and_those_above_512_bytes_are_omitted_in_both_directions() {
+    let (served, upstream) = serve_with_manual_upstream().await;
+    // With its code and length, this option takes exactly 512 bytes.
+    let kept = EdnsOption::Unknown(65001, vec![1; 508]);
+    let mut edns = Edns::new();
+    edns.set_max_payload(1232);
+    for (code, len) in [(EdnsCode::Cookie, 8), (EdnsCode::Keepalive, 2), (EdnsCode::Padding, 8)] {
+        edns.options_mut().insert(EdnsOption::Unknown(code.into(), vec![0; len]));
+    }
+    edns.options_mut().insert(kept.clone());
+    edns.options_mut().insert(EdnsOption::Unknown(65002, vec![2]));
+    let mut question = query("example.com.", RecordType::A);
+    question.set_edns(edns.clone());
+    let respond = async {
+        let (asked, from) = next_message(&upstream).await;
+        let mut reply = answer_to(&asked);
+        reply.set_edns(edns);
+        send(&upstream, &reply, from).await;
+        asked
+    };
+    let (reply, asked) = tokio::join!(ask_udp(served.at, &question), respond);
+    for message in [asked, reply] {
+        assert_eq!(message.edns.unwrap().options().options, [(65001.into(), kept.clone())]);
+    }
+}
+
+#[tokio::test]
 async fn a_server_that_rejects_edns_is_asked_without_it() {
     let (served, upstream) = serve_with_manual_upstream().await;
     let respond = async {
@@ -124,8 +152,33 @@ async fn special_use_names_are_not_forwarded() {
     let (served, _upstream) = serve_with_manual_upstream().await;
     let local = ask_udp(served.at, &query("site.localhost.", RecordType::A)).await;
     assert_eq!(addresses(&local), [IpAddr::from([127, 0, 0, 1])]);
-    let hidden = ask_udp(served.at, &query("site.onion.", RecordType::A)).await;
-    assert_eq!(hidden.metadata.response_code, ResponseCode::NXDomain);
+    for name in ["site.onion.", "site.invalid."] {
+        let hidden = ask_udp(served.at, &query(name, RecordType::A)).await;
+        assert_eq!(hidden.metadata.response_code, ResponseCode::NXDomain, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn zone_transfers_and_other_classes_are_refused() {
+    let upstream = upstream(address).await;
+    let served = serve(&zones(Some(upstream.at)), Forwarder::with_timers(NEVER));
+    let mut stream = TcpStream::connect(served.at).await.unwrap();
+    for name in ["web.", "example.com."] {
+        for (kind, class, expected) in [
+            (RecordType::A, DNSClass::IN, ResponseCode::NoError),
+            (RecordType::A, DNSClass::CH, ResponseCode::Refused),
+            (RecordType::AXFR, DNSClass::IN, ResponseCode::Refused),
+            (RecordType::IXFR, DNSClass::IN, ResponseCode::Refused),
+        ] {
+            let mut question = query(name, kind);
+            question.queries[0].set_query_class(class);
+            for reply in [ask_udp(served.at, &question).await, ask_on(&mut stream, &question).await]
+            {
+                assert_eq!(reply.metadata.response_code, expected, "{name} {class} {kind}");
+            }
+        }
+    }
+    assert_eq!(upstream.asked.load(Ordering::SeqCst), 1, "only the A query of class IN");
 }
 
 #[tokio::test]
@@ -330,10 +383,6 @@ async fn first_upstream_always_takes_precedence() {
 
 #[tokio::test]
 async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() {
-    let refuses = |_: &Query, reply: &mut Message| {
-        reply.metadata.response_code = ResponseCode::Refused;
-        Some(())
-    };
     let fails = |_: &Query, reply: &mut Message| {
         reply.metadata.response_code = ResponseCode::ServFail;
         Some(())
@@ -379,11 +428,7 @@ async fn a_slow_first_upstream_is_not_overruled_by_one_that_does_not_know_the_na
 
 #[tokio::test]
 async fn upstream_that_refuses_or_is_silent_gives_servfail_in_time() {
-    let refusing = upstream(|_, reply| {
-        reply.metadata.response_code = ResponseCode::Refused;
-        Some(())
-    })
-    .await;
+    let refusing = upstream(refuses).await;
     let silent = upstream(|_, _| None).await;
     for at in [refusing.at, silent.at] {
         let served = serve(&zones(Some(at)), Forwarder::new());

@@ -4,7 +4,9 @@
 
 mod domain;
 mod forwarding;
+mod limits;
 mod mock_upstream;
+mod resolv_conf;
 mod restricted;
 mod server;
 mod stub;

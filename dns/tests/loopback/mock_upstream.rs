@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dns::server::{Forwarder, Timers};
+use dns::server::{Forwarder, Sockets, Timers};
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{RData, Record};
@@ -39,7 +39,12 @@ impl Drop for Upstream {
 }
 
 pub(crate) async fn upstream(script: Script) -> Upstream {
-    let (at, udp, tcp) = support::sockets();
+    let (_, udp, tcp) = support::sockets();
+    upstream_on(Sockets { udp, tcp }, script)
+}
+
+pub(crate) fn upstream_on(Sockets { udp, tcp }: Sockets, script: Script) -> Upstream {
+    let at = udp.local_addr().unwrap();
     udp.set_nonblocking(true).unwrap();
     tcp.set_nonblocking(true).unwrap();
     let (udp, tcp) = (UdpSocket::from_std(udp).unwrap(), TcpListener::from_std(tcp).unwrap());
@@ -95,6 +100,11 @@ pub(crate) fn address(question: &Query, reply: &mut Message) -> Option<()> {
 
 pub(crate) fn missing(_: &Query, reply: &mut Message) -> Option<()> {
     reply.metadata.response_code = ResponseCode::NXDomain;
+    Some(())
+}
+
+pub(crate) fn refuses(_: &Query, reply: &mut Message) -> Option<()> {
+    reply.metadata.response_code = ResponseCode::Refused;
     Some(())
 }
 

@@ -14,7 +14,7 @@ use crate::test_server::{addresses, ask_on, ask_udp, query, serve, within_timer_
 
 /// The zones of a container whose services are not known yet. `web` may turn out to be its own
 /// name.
-fn unidentified() -> Zones {
+pub(crate) fn unidentified() -> Zones {
     let mut zones = zones(None);
     zones.networks.get_mut("n").unwrap().scoped_names.insert("web".into());
     Arc::make_mut(zones.sandboxes.get_mut("s").unwrap()).unidentified = true;

@@ -11,7 +11,7 @@ use hickory_proto::rr::rdata::{A, NS};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::time::timeout;
 
-use crate::mock_upstream::{NEVER, Script, address, missing, upstream};
+use crate::mock_upstream::{NEVER, Script, address, missing, refuses, upstream};
 use crate::test_server::TIMEOUT;
 
 /// The addresses of a name, and whether the second server was asked. That server has one address.
@@ -42,17 +42,13 @@ async fn nxdomain_of_the_first_server_is_final() {
 
 #[tokio::test]
 async fn the_next_server_is_asked_when_the_first_refuses_refers_or_is_silent() {
-    let refuses: Script = |_, reply| {
-        reply.metadata.response_code = ResponseCode::Refused;
-        Some(())
-    };
     let refers: Script = |_, reply| {
         let server = RData::NS(NS(Name::from_ascii("ns.example.").unwrap()));
         reply.add_authority(Record::from_rdata(Name::root(), 60, server));
         Some(())
     };
     let impatient = Timers { head_start: Duration::from_millis(10), ..NEVER };
-    for (first, timers) in [(refuses, NEVER), (refers, NEVER), (|_, _| None, impatient)] {
+    for (first, timers) in [(refuses as Script, NEVER), (refers, NEVER), (|_, _| None, impatient)] {
         assert_eq!(lookup(first, timers).await.0[0], Some(vec![IpAddr::from([192, 0, 2, 7])]));
     }
 }

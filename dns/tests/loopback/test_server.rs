@@ -114,9 +114,17 @@ pub(crate) async fn ask_udp(at: SocketAddr, message: &Message) -> Message {
 }
 
 pub(crate) async fn ask_on(stream: &mut TcpStream, message: &Message) -> Message {
+    send_on(stream, message).await;
+    receive_on(stream).await
+}
+
+pub(crate) async fn send_on(stream: &mut TcpStream, message: &Message) {
     let packet = message.to_vec().unwrap();
-    stream.write_u16(packet.len().try_into().unwrap()).await.unwrap();
-    stream.write_all(&packet).await.unwrap();
+    let len = u16::try_from(packet.len()).unwrap();
+    stream.write_all(&[&len.to_be_bytes()[..], &packet].concat()).await.unwrap();
+}
+
+pub(crate) async fn receive_on(stream: &mut TcpStream) -> Message {
     let mut reply = vec![0; usize::from(stream.read_u16().await.unwrap())];
     stream.read_exact(&mut reply).await.unwrap();
     Message::from_vec(&reply).unwrap()
