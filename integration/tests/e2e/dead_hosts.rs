@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Scenario, eventually, eventually_equals, eventually_lacks};
 use rustix::process::Signal;
 
+use crate::names::dig;
 use crate::traffic::one_on_each_host;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -23,6 +24,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 
 /// `db` runs on host 2. First its agent fails, and then the whole host.
 fn names(lab: &Lab) -> Result<()> {
+    let upstream = lab.name_server("www.example", lab.outside().parse()?)?;
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     let boxes = one_on_each_host(lab, "app")?;
@@ -46,6 +48,13 @@ fn names(lab: &Lab) -> Result<()> {
         }
         Ok(())
     })?;
+    let asked = upstream.asked();
+    for name in ["db", "store"] {
+        let reply = dig(&boxes[0], &[name])?;
+        ensure!(reply.contains("status: NOERROR") && reply.contains("ANSWER: 0"), "{reply}");
+    }
+    ensure!(upstream.asked() == asked, "a name of the unreachable host was forwarded");
+    ensure!(boxes[0].resolve("www.example", 4)? == [lab.outside()], "other names are forwarded");
     ensure!(boxes[0].resolve("s3", 4)? == [boxes[2].v4()], "others' stay");
     eventually("it is shown as down", SOON, || stands(h1, old.id(), "down"))?;
     let new = h3.run("app", "db", &["sleep", "300"])?;

@@ -88,6 +88,8 @@ services:
   echo:
     networks: [net]
     ports: ['7000:7/tcp', '7000:7/udp']
+    links: ['db:store']
+  db: {networks: [net]}
 networks:
   also: {}
   net: {}
@@ -130,7 +132,26 @@ fn first_query(lab: &Lab) -> Result<()> {
     fs::remove_file(file("slow"))?;
     let answer = dig.wait(TIMEOUT)?.ok()?;
     ensure!(answer.trim().parse::<Ipv4Addr>().is_ok(), "the first query got {answer:?}");
+
+    let (address, output) = first_queries(&one, &[])?;
+    ensure!(output.contains(&format!("inet {address}/")), "not the backend's address: {output}");
+    let (address, output) = first_queries(&one, &["-l", "com.docker.compose.oneoff=True"])?;
+    ensure!(address == answer.trim(), "a one-off container does not get the VIP: {output}");
     Ok(())
+}
+
+/// Runs a container of the service `echo` that resolves the service's name and its link at once.
+/// Returns the address of `echo`, and the output, which lists the container's own addresses.
+fn first_queries(engine: &Engine<'_>, flags: &[&str]) -> Result<(String, String)> {
+    let run = ["run", "--network", "shop_net"];
+    let labels = ["-l", "com.docker.compose.project=shop", "-l", "com.docker.compose.service=echo"];
+    let script = "for name in echo store db; do nslookup -type=a $name.; done; ip address";
+    let output =
+        engine.docker(&[&run[..], &labels, flags, &["image", "sh", "-c", script]].concat())?;
+    let found: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("Address: ")).collect();
+    let [echo, store, db] = found[..] else { anyhow::bail!("{output}") };
+    ensure!(store == db, "the link does not resolve like its target: {output}");
+    Ok((echo.to_owned(), output))
 }
 
 fn health_and_ways(lab: &Lab) -> Result<()> {

@@ -18,6 +18,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("host_names::every_host_reaches_the_networks_for_hosts", 3, every_host),
         Scenario::new("host_names::port_53_is_free_for_other_servers", 1, port_53),
+        Scenario::new("host_names::the_ttl_and_the_address_are_settings", 1, settings),
         Scenario::new("host_names::zone_transfer_to_another_dns_server", 2, copied),
         Scenario::new("host_names::systemd_resolved_asks_for_them", 2, resolved).needs(&systemd),
     ]
@@ -160,6 +161,51 @@ fn port_53(lab: &Lab) -> Result<()> {
     let port = sockets.split_once("127.0.0.79:").and_then(|(_, rest)| rest.split(' ').next());
     ensure!(port.context("no socket")?.parse::<u16>()? < 53, "{sockets}");
     Ok(())
+}
+
+fn settings(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    lab.form_cluster()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    let web = host.run("app", "web", &["sleep", "600"])?;
+    let in_sandbox = || web.exec(QUERY);
+    let on_host = |port: &str| host.exec(&[QUERY, &["@127.0.0.79", "-p", port]].concat());
+    let expect_no_server = |port: &str| {
+        eventually(&format!("port {port} has no server"), SOON, || {
+            ensure!(on_host(port).is_err(), "it responds");
+            Ok(())
+        })
+    };
+    expect_ttl("5", in_sandbox)?;
+    expect_ttl("5", || on_host("53"))?;
+    // dnsmasq forwards to this port.
+    expect_ttl("5", || on_host("36"))?;
+
+    host.stop_agent()?;
+    host.configure("dns.ttl", Some("1m30s"))?;
+    host.configure("dns.listen", Some("127.0.0.79:5300"))?;
+    host.start_agent(&[])?;
+    expect_ttl("90", || on_host("5300"))?;
+    ["53", "36"].into_iter().try_for_each(expect_no_server)?;
+
+    host.stop_agent()?;
+    host.configure("dns.listen", Some("none"))?;
+    host.start_agent(&[])?;
+    ["5300", "53", "36"].into_iter().try_for_each(expect_no_server)?;
+    expect_ttl("90", in_sandbox)
+}
+
+/// Prints the A record of `web`.
+const QUERY: &[&str] =
+    &["dig", "+tries=1", "+time=1", "+noall", "+answer", "web.app.overlay.internal"];
+
+/// Waits until `query` prints a record with a TTL of `seconds`.
+fn expect_ttl(seconds: &str, query: impl Fn() -> Result<String>) -> Result<()> {
+    eventually(&format!("the record has a TTL of {seconds} s"), SOON, || {
+        let record = query()?;
+        ensure!(record.split_whitespace().nth(1) == Some(seconds), "{record}");
+        Ok(())
+    })
 }
 
 /// Sends a datagram to an echo server on port 53, and returns its reply.

@@ -4,9 +4,15 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Lab, Sandbox, Scenario, eventually};
+use integration::{Host, Lab, Sandbox, Scenario, eventually, eventually_equals};
 
+pub(crate) use self::dig::dig;
+use self::dig::{IDLE, SOON, expect_addresses, records};
 use crate::traffic::one_on_each_host;
+
+mod dig;
+mod families;
+mod precedence;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -23,6 +29,16 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             own_resolver_and_hostname,
         ),
         Scenario::new("names::a_services_ports_have_names", 2, ports_have_names),
+        Scenario::new(
+            "names::aliases_and_links_have_their_precedence",
+            2,
+            precedence::aliases_and_links,
+        ),
+        Scenario::new(
+            "names::ipv4_only_dns_follows_the_file_and_the_commands",
+            1,
+            families::ipv4_only_dns,
+        ),
     ]
 }
 
@@ -102,6 +118,12 @@ fn the_rest_is_forwarded(lab: &Lab) -> Result<()> {
     ensure!(own.resolve("www.example", 4)? == ["198.51.100.8"], "also once the agent is back");
     ensure!(own.resolve("s2", 4)?.len() == 1 && another.asked() > 0, "ours come first");
     drop(own);
+    let with_servers = |count: usize| {
+        let servers = ["--dns", lab.router()].repeat(count);
+        h1.overlayd(&[&["run", "--network", "app"], &servers[..], &["--", "true"]].concat())
+    };
+    with_servers(8)?.ok()?;
+    with_servers(9)?.explains(125, &["at most 8 DNS servers"])?;
 
     lab.host(1).overlayd(&["network", "create", "inner", "--internal"])?.ok()?;
     let inner = lab.host(1).run("inner", "i1", &["sleep", "600"])?;
@@ -136,20 +158,25 @@ fn ports_have_names(lab: &Lab) -> Result<()> {
     h1.apply(PORTS)?;
     let _dns = lab.name_server("www.example", Ipv4Addr::LOCALHOST)?;
     let client = h1.run("shop_front", "client", &["sleep", "600"])?;
-    let _one = h1.run_with("shop_front", "r1", &["--service", "shop_rr"], &["sleep", "600"])?;
+    let one = h1.run_with("shop_front", "r1", &["--service", "shop_rr"], &["sleep", "600"])?;
     h2.expect_network("shop_front")?;
     let two = h2.run_with("shop_front", "r2", &["--service", "shop_rr"], &["sleep", "600"])?;
+    let _weightless = h1.run_with("shop_front", "r3", &["--service", "shop_rr"], IDLE)?;
 
     let vip =
         eventually("the service is known", Duration::from_secs(10), || client.resolve("web", 4))?;
     for name in ["_8080._tcp.web", "_8080._tcp.shop_web", "_8080._TCP.web.shop_front"] {
-        let answer = dig(&client, name, "SRV")?;
+        let answer = dig(&client, &[name, "SRV"])?;
         for expected in ["status: NOERROR", "0 0 8080 web.shop_front.", &vip[0]] {
             ensure!(answer.contains(expected), "no {expected:?} for {name}: {answer}");
         }
     }
+    for name in ["_http._tcp.web", "_80._tcp.web"] {
+        let found = records(&client, &[name, "SRV"])?;
+        ensure!(found == ["0 0 80 web.shop_front."], "{name}: {found:?}");
+    }
     eventually("each backend is a target with its share", Duration::from_secs(10), || {
-        let answer = dig(&client, "_53._udp.rr", "SRV")?;
+        let answer = dig(&client, &["_53._udp.rr", "SRV"])?;
         for expected in ["0 3 53 r1.shop_front.", "0 3 53 r2.shop_front.", two.v4(), two.v6()] {
             ensure!(answer.contains(expected), "no {expected:?}: {answer}");
         }
@@ -173,17 +200,40 @@ fn ports_have_names(lab: &Lab) -> Result<()> {
     for (name, kind, status) in [
         ("_8081._tcp.web", "SRV", "NXDOMAIN"),
         ("_8080._udp.web", "SRV", "NXDOMAIN"),
+        ("_53._udp.r1", "SRV", "NXDOMAIN"),
         ("_8080._tcp.web", "A", "NOERROR"),
     ] {
-        let answer = dig(&client, name, kind)?;
+        let answer = dig(&client, &[name, kind])?;
         let expected = format!("status: {status}");
         ensure!(answer.contains(&expected) && answer.contains("ANSWER: 0"), "{name}: {answer}");
     }
-    Ok(())
+    round_robin(h1, &client, [&one, &two])
 }
 
-fn dig(client: &Sandbox, name: &str, kind: &str) -> Result<String> {
-    client.exec(&["dig", "+tries=1", "+time=3", name, kind])
+/// `backends` are `r1` and `r2` of the service `rr`. Its third backend has the weight 0.
+fn round_robin(host: &Host, client: &Sandbox, backends: [&Sandbox; 2]) -> Result<()> {
+    let [one, two] = backends;
+    let both = [one.v4(), two.v4()];
+    expect_addresses(client, "rr", &both)?;
+    for (backend, sibling) in [(one, two), (two, one)] {
+        expect_addresses(backend, "rr", &both)?;
+        // Answers rotate with the random ID of their query.
+        let found = records(backend, &["rr"; 16])?;
+        ensure!(found == [backend.v4(), sibling.v4()].repeat(16), "{found:?}");
+    }
+
+    let check = "    healthcheck: {test: [CMD, echo, 'http://rr/'], interval: 500ms}\n    deploy:";
+    host.apply(&PORTS.replace("    deploy:", check))?;
+    // The sibling is still eligible under the name that the check does not use.
+    eventually_equals(
+        "only the checked name omits the sibling",
+        SOON,
+        [one.v4(), one.v4(), two.v4()],
+        || records(one, &["rr", "shop_rr"]),
+    )?;
+
+    host.overlayd(&["service", "drain", "shop_rr", "r2"])?.ok()?;
+    expect_addresses(client, "rr", &[one.v4()])
 }
 
 /// Two services with ports: one with a VIP, and one with DNS round robin.
@@ -193,11 +243,12 @@ services:
   web:
     networks: [front]
     expose: [8080]
+    ports: [{target: 80, published: 8000, name: http}]
   rr:
     networks: [front]
     expose: ['53/udp']
     deploy: {endpoint_mode: dnsrr}
-    x-overlayd: {weight: 3, port_names: {mongodb: 27017, domain: 53/udp}}
+    x-overlayd: {weight: {r1: 3, r2: 3, r3: 0}, port_names: {mongodb: 27017, domain: 53/udp}}
 networks:
   front: {enable_ipv6: true}
 ";
