@@ -17,8 +17,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("dead_hosts::their_addresses_come_back", 3, addresses),
         Scenario::new("dead_hosts::a_service_survives_every_owner_of_its_address", 3, service)
             .full_tier(),
-        Scenario::new("dead_hosts::an_ephemeral_one_goes_by_itself", 3, ephemeral),
-        Scenario::new("dead_hosts::a_cluster_that_lost_all_managers_gets_one", 4, managers),
+        Scenario::new("dead_hosts::an_ephemeral_one_goes_by_itself", 3, ephemeral).full_tier(),
+        Scenario::new("dead_hosts::a_cluster_that_lost_all_managers_gets_one", 4, managers)
+            .full_tier(),
     ]
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             full_frames_pass,
         ),
     ];
-    scenarios.into_iter().flat_map(Scenario::on_both_paths).collect()
+    scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).collect()
 }
 
 fn any_two_hosts_talk(lab: &Lab) -> Result<()> {
