@@ -206,6 +206,7 @@ fn backup_with_releases(lab: &Lab) -> Result<()> {
     h1.overlayd(&["restore", &backup.to_string_lossy()])?.ok()?;
     h1.start_agent(&[])?;
     cluster.compare(h1)?;
+    h1.expect_problem("waiting_for_peer", true)?;
     h2.start_agent(&[])?;
     lab.all_alive()?;
     h1.expect_problem("waiting_for_peer", false)?;
@@ -222,6 +223,7 @@ fn backup_of_a_worker(lab: &Lab) -> Result<()> {
     h2.overlayd(&["restore", &backup.to_string_lossy()])?.ok()?;
     h2.start_agent(&[])?;
     cluster.compare(h2)?;
+    h2.expect_problem("waiting_for_peer", true)?;
     h1.start_agent(&[])?;
     lab.all_alive()?;
     h2.expect_problem("waiting_for_peer", false)

@@ -11,7 +11,6 @@ use serde_json::Value;
 use super::checks::{TIMEOUT, fetch, resolve};
 use crate::discovery::get;
 use crate::names::SERVER;
-use crate::restored::problem;
 
 /// A release's data directories in `tests/data`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,17 +77,15 @@ impl ReleasedCluster {
         let (h1, h2) = (lab.host(1), lab.host(2));
         h2.start_agent(&[])?;
         cluster.compare(h2)?;
+        h2.expect_problem("waiting_for_peer", true)?;
         h2.stop_agent()?;
         h1.start_agent(&[])?;
         cluster.compare(h1)?;
+        h1.expect_problem("waiting_for_peer", true)?;
         h2.start_agent(&[])?;
         lab.all_alive()?;
         for host in [h1, h2] {
-            eventually(&format!("{} may write again", host.name()), TIMEOUT, || {
-                let waiting = problem(host, "waiting_for_peer")?;
-                ensure!(waiting.is_none(), "{waiting:?}");
-                Ok(())
-            })?;
+            host.expect_problem("waiting_for_peer", false)?;
         }
 
         let mut server = cluster.namespace("web1")?.command(SERVER[0]);
