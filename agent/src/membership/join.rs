@@ -144,6 +144,23 @@ async fn request_admission(
     Err(caused_by(Failure::unavailable(ErrorCode::Timeout, message), &attempts.obstacles))
 }
 
+/// The failure that ends a join once every peer has been tried, or `None` if the join continues.
+///
+/// An outdated peer ends it even if another address `may_succeed` later. Its cluster needs an
+/// upgrade, and a name's address in the other IP family never responds.
+fn final_failure(peers: &[String], obstacles: &Obstacles, may_succeed: bool) -> Option<Failure> {
+    let message = format!("cannot join through {}", peers.join(", "));
+    let failure = if obstacles.values().any(|obstacle| obstacle.code == ErrorCode::UpgradeRequired)
+    {
+        Failure::conflict(ErrorCode::UpgradeRequired, message)
+    } else if may_succeed {
+        return None;
+    } else {
+        Failure::bad_request(ErrorCode::NoAddress, message)
+    };
+    Some(caused_by(failure, obstacles))
+}
+
 /// Adds every obstacle as a cause of `failure`, and gives it their hints.
 fn caused_by(mut failure: Failure, obstacles: &Obstacles) -> Failure {
     let mut hints = Vec::new();
@@ -191,10 +208,8 @@ impl Attempts<'_> {
                 let error = Vec::from_iter(own.map(|(_, failure)| failure.to_string())).join("; ");
                 report(self.progress, JoinProgress::PeerFailed { peer: peer.clone(), error }).await;
             }
-            if !may_succeed {
-                let message = format!("cannot join through {}", peers.join(", "));
-                let failure = Failure::bad_request(ErrorCode::NoAddress, message);
-                return Err(caused_by(failure, &self.obstacles));
+            if let Some(failure) = final_failure(peers, &self.obstacles, may_succeed) {
+                return Err(failure);
             }
             sleep(RETRY).await;
         }
@@ -369,3 +384,35 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// How long a new member may take to catch up.
 const CATCHING_UP: Duration = Duration::from_secs(15);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The obstacle that `error` leaves. Panics if the join would not try the next peer.
+    fn obstacle(peer: SocketAddr, error: DialError) -> Failure {
+        let listen = SocketAddr::from(([192, 0, 2, 9], 7947));
+        let path = JoinPath { listen, route_source: listen.ip(), peer };
+        match refused("peer", path, &JoinError::Peer(error), None) {
+            JoinFailure::Again(failure) | JoinFailure::Unusable(failure) => failure,
+            JoinFailure::Final(failure) => panic!("the other peers are skipped: {failure}"),
+        }
+    }
+
+    #[test]
+    fn an_outdated_peer_ends_the_join_after_the_other_peers() {
+        let peers = ["down".to_owned(), "old".to_owned()];
+        let [down, old] = [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 7947)));
+        let unreachable = obstacle(down, DialError::Unreachable { address: down, after: RETRY });
+        let mut obstacles = Obstacles::from([((0, Some(down)), unreachable)]);
+        assert_eq!(final_failure(&peers, &obstacles, true), None);
+
+        obstacles.insert((1, Some(old)), obstacle(old, DialError::PeerOutdated { address: old }));
+        let failure = final_failure(&peers, &obstacles, true).expect("no further attempt");
+        assert_eq!(failure.code, ErrorCode::UpgradeRequired);
+        assert!(!failure.is_temporary());
+        let causes = failure.causes.join("\n");
+        assert!(causes.contains("no response") && causes.contains("too old"), "{causes}");
+        assert!(failure.hint.expect("a remedy").contains("upgrade every host to 0.5.0"));
+    }
+}
