@@ -16,6 +16,10 @@ check_upgrade() (
     # Every installation links the netavark plugin to its binary.
     program=$(readlink -e /usr/lib/netavark/overlayd-netavark) || program=$1
     unset OVERLAYD_HOST
+    # Only the agent reads the configuration. The value may have quotes, and a comment after it.
+    socket=$(sed -En "s|^run_dir: *[\"']?([^\"'#]*[^\"'#[:space:]]).*|\1/api.sock|p" \
+        "${OVERLAYD_CONFIG:-/etc/overlayd/config.yaml}" 2>/dev/null) || true
+    if [ -S "$socket" ]; then export OVERLAYD_SOCKET="${OVERLAYD_SOCKET:-$socket}"; fi
     # Not every binary has --local.
     status=$(timeout 30 "$program" status --json --local 2>/dev/null || timeout 30 "$program" status --json 2>/dev/null) || exit 0
     # The JSON has one field on each line, and two spaces for each level of nesting.

@@ -24,21 +24,31 @@ pub(super) fn may_install(binary: &Path) -> anyhow::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::net::UnixListener;
+
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// Replaces the script's call of the installed binary. Like 0.1.0, it can lack `--local`.
+    /// Replaces the script's call of the installed binary. Like 0.1.0, it can lack `--local`. It
+    /// responds only at the socket `LISTENS`, which is empty for the default one.
     const AGENT: &str = r#"timeout() {
+        [ "$OVERLAYD_SOCKET" = "$LISTENS" ] || return 1
         case "$*:$STATUS" in *: | *--local:*'"0.1.0"'*) return 2 ;; esac
         printf '%s\n' "$STATUS"
     }"#;
 
     /// Returns the refusal for an agent that prints this status, or that is down.
     fn refusal(status: &str) -> Option<String> {
+        refusal_with(status, &[("OVERLAYD_CONFIG", Path::new("/dev/null/missing"))])
+    }
+
+    fn refusal_with(status: &str, variables: &[(&str, &Path)]) -> Option<String> {
         let script = format!("set -e\n{AGENT}\n{SCRIPT}\ncheck_upgrade overlayd");
-        let output = Command::new("sh").args(["-c", &script]).env("STATUS", status).output();
-        let output = output.expect("sh runs");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script]).env("STATUS", status).env_remove("OVERLAYD_SOCKET");
+        let output = shell.envs(variables.iter().copied()).output().expect("sh runs");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.success(), text.is_empty(), "{text}");
         (!text.is_empty()).then_some(text)
@@ -84,5 +94,34 @@ mod tests {
         ] {
             assert_eq!(refusal(&status), None, "{status}");
         }
+    }
+
+    #[test]
+    fn agent_with_another_run_dir_is_found() -> std::io::Result<()> {
+        let run_dir = tempfile::Builder::new().prefix("ovt-run dir").tempdir()?;
+        let socket = run_dir.path().join("api.sock");
+        let _listener = UnixListener::bind(&socket)?;
+        let config = run_dir.path().join("config.yaml");
+        let status = status("0.5.0", &cluster(5), "flapping");
+        for (line, is_found) in [
+            ("#run_dir: DIR", false),
+            ("run_dir: DIR", true),
+            ("run_dir: DIR  # a comment", true),
+            ("run_dir:  'DIR'", true),
+            ("run_dir: \"DIR\"\r", true),
+        ] {
+            let setting = line.replace("DIR", &run_dir.path().to_string_lossy());
+            fs::write(&config, format!("name: h1\n{setting}\n"))?;
+            let found =
+                refusal_with(&status, &[("OVERLAYD_CONFIG", &config), ("LISTENS", &socket)]);
+            assert_eq!(found.is_some(), is_found, "{line}");
+        }
+
+        // The variable takes precedence over the file.
+        let other = run_dir.path().join("other.sock");
+        let variables =
+            [("OVERLAYD_CONFIG", &*config), ("OVERLAYD_SOCKET", &*other), ("LISTENS", &*other)];
+        assert!(refusal_with(&status, &variables).is_some());
+        Ok(())
     }
 }
