@@ -80,7 +80,7 @@ pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
 /// The record that stores `request`, or `None` if nothing changes.
 ///
 /// # Errors
-/// The project's name is invalid, a node is unknown, or the lists are too long.
+/// The project's name is invalid, a node to store is unknown, or the lists are too long.
 pub fn update(
     state: &ClusterState,
     project: &str,
@@ -106,7 +106,10 @@ pub fn update(
         unclaimed_volumes: unclaimed.collect::<Result<_, Failure>>()?,
         ..known.clone()
     };
-    record.lifted_marks.extend(foreign_marks(state, project, &by_id(&request.recreated)?));
+    // A node may have been removed since the client saw it. Its marks no longer apply.
+    let mut recreated = request.recreated.clone();
+    recreated.retain(|node, _| !id(node).is_err_and(|error| error.code == ErrorCode::UnknownNode));
+    record.lifted_marks.extend(foreign_marks(state, project, &by_id(&recreated)?));
     record.unclaimed_images.clone_from(&request.images);
     let unclaimed = &request.unclaimed;
     record.unclaimed_images.retain(|name, _| unclaimed.iter().any(|own| own.name == *name));
@@ -197,5 +200,25 @@ mod tests {
 
         write(&mut state, "shop", &marked);
         assert_eq!(describe(&state, "shop"), marked);
+    }
+
+    #[test]
+    fn a_removed_node_is_ignored_only_among_the_recreated_copies() {
+        let rows = |node: &str| (node.to_owned(), BTreeSet::from(["rows".to_owned()]));
+        let marked = DataMoves { old: [rows("host1")].into(), ..DataMoves::default() };
+        let copies = BTreeMap::from([rows("gone"), rows("host1")]);
+        let recreated = DataMoves { recreated: copies.clone(), ..DataMoves::default() };
+        let misplaced = DataMoves { old: copies, ..DataMoves::default() };
+        for (level, lifted) in [(Level::HISTORY, None), (Level::PATHS, Some(1))] {
+            let mut state = Cluster::new(2).state;
+            state.compatibility.level = level;
+            let record = update(&state, "shop", &marked).expect("it is valid").expect("it is new");
+            state.projects.insert("shop".into(), record);
+
+            let record = update(&state, "tools", &recreated).expect("it is valid");
+            assert_eq!(record.map(|record| record.lifted_marks.len()), lifted);
+            let refusal = update(&state, "tools", &misplaced).expect_err("a mark would be lost");
+            assert_eq!(refusal.code, ErrorCode::UnknownNode);
+        }
     }
 }
