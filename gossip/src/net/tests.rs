@@ -1,5 +1,7 @@
 //! Tests with peers that are slow or violate the protocol, on real connections over loopback.
 
+mod levels;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +54,15 @@ async fn member() -> Member {
     let (record, _) =
         genesis::create(params, &identity.key, Hlc::from_unix_ms(1)).expect("a short name");
     let admission_chain = AdmissionChain(vec![record]);
+    start_member("a", identity, admission_chain, Vec::new()).await
+}
+
+async fn start_member(
+    name: &str,
+    identity: Identity,
+    admission_chain: AdmissionChain,
+    contacts: Vec<SocketAddr>,
+) -> Member {
     let socket = bind(&identity);
     let (dir, at) = (tempfile::tempdir().expect("a temporary directory"), socket.local_addr());
     let cancel = CancellationToken::new();
@@ -63,10 +74,10 @@ async fn member() -> Member {
         disk: dir.path().join("cluster.redb"),
         witness: dir.path().join("own-log"),
         boot: Some([1; 16]),
-        name: "a".into(),
+        name: name.into(),
         advertise: at,
         others: Vec::new(),
-        contacts: vec![],
+        contacts,
         version: "0".into(),
         rpc: mpsc::channel(1).0,
     };
@@ -446,32 +457,6 @@ async fn another_protocol_is_distinguished_from_a_timeout() {
     });
     let reply = hello::dial(&bind(&own), at, &Hello::Guest, DIAL).await.err();
     assert!(matches!(reply, Some(DialError::NotOverlayd { .. })), "{reply:?}");
-}
-
-/// Its admission would use up a token, for a cluster whose members this node then refuses.
-#[tokio::test]
-async fn a_node_does_not_join_through_a_peer_below_the_lowest_level() {
-    let (a, old) = (member().await, identity());
-    let admitted = a.handle.admit(old.key.public(), Role::Worker, AdmissionMethod::Approval).await;
-    let admission_chain = admitted.expect("a manager").admission_chain;
-    let own = MemberHello { admission_chain, seal: old.seal.public(), session: [0; 8] };
-    let tls = TlsConfig::with_protocols(&old.key, vec![b"overlayd/5".to_vec()]).server;
-    let server = quinn::Endpoint::server(tls, ([127, 0, 0, 1], 0).into()).expect("loopback");
-    let at = server.local_addr().expect("bound");
-    let is_asked_to_admit = async {
-        let connection = server.accept().await.expect("open").await.expect("a handshake");
-        let (_, mut reply) = hello::listen(&connection, a.handle.cluster()).await.expect("a hello");
-        hello::answer(&mut reply, &HelloReply::Member(own)).await.expect("open");
-        connection.accept_bi().await.is_ok()
-    };
-    let (socket, hello) = (bind(&identity()), JoinHello { name: "new".into() });
-    let (progress, _steps) = mpsc::channel(8);
-    let joining = join(&socket, at, JoinMethod::Approval, hello, progress);
-    let (joined, is_asked_to_admit) = tokio::join!(joining, is_asked_to_admit);
-    assert!(!is_asked_to_admit);
-    let error = joined.expect_err("a refusal");
-    assert_eq!(error.code(), codes::ErrorCode::UpgradeRequired);
-    assert!(error.hint().is_some_and(|hint| hint.contains("every host")) && !error.is_final());
 }
 
 const SOON: Duration = Duration::from_secs(25);
