@@ -36,6 +36,7 @@ pub use model::data_move::MoveOptions;
 pub use output::{Output, Stream};
 pub use plan::one_off::BusyMounts;
 pub use provision::add::{AddOptions, NewHost, add_nodes};
+pub use provision::eligibility::require_lowest_level;
 pub use provision::host_key::HostKeyPolicy;
 pub use provision::membership::{NewCluster, RecoveryStore};
 pub use provision::upgrade::{UpgradeOptions, upgrade_nodes};

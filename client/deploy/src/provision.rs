@@ -5,7 +5,7 @@
 
 pub(crate) mod add;
 mod artifact;
-mod eligibility;
+pub(crate) mod eligibility;
 mod health;
 pub(crate) mod host_key;
 mod join;

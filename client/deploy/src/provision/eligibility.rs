@@ -5,25 +5,36 @@
 
 use api::error::Failure;
 use api::types::{Cluster, Status};
-use codes::ProblemCode;
+use codes::{ErrorCode, ProblemCode};
+use gossip::Level;
 
 use super::version::Version;
 
 /// The oldest release that later ones upgrade. Its own installation is the remedy for an older one,
 /// and is never refused.
 const OLDEST_SERIES: (u64, u64) = (0, 5);
-const LOWEST_LEVEL: u16 = 6;
 const RAISE_LEVEL: &str =
     "upgrade every host to 0.5.0, then run `overlayd cluster raise-level` on a manager";
 
-/// Fails unless `target` supports the cluster's protocol level.
-pub(super) fn check_cluster(target: &Version, cluster: &Cluster) -> Result<(), Failure> {
-    if target.series() <= OLDEST_SERIES || cluster.level >= Some(LOWEST_LEVEL) {
+/// Checks that this release supports the cluster's protocol level.
+///
+/// # Errors
+/// The level is below [`Level::LOWEST`]. The error names the remedy.
+pub fn require_lowest_level(cluster: &Cluster) -> Result<(), Failure> {
+    if cluster.level >= Some(Level::LOWEST.0) {
         return Ok(());
     }
-    Err(Failure::new(format!("cannot install {target} in this cluster"))
-        .because_of(format!("it is below protocol level {LOWEST_LEVEL}"))
-        .hint(RAISE_LEVEL))
+    let message = format!("the cluster is below protocol level {}", Level::LOWEST);
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(RAISE_LEVEL))
+}
+
+/// Fails unless `target` supports the cluster's protocol level.
+pub(super) fn check_cluster(target: &Version, cluster: &Cluster) -> Result<(), Failure> {
+    if target.series() <= OLDEST_SERIES {
+        return Ok(());
+    }
+    require_lowest_level(cluster)
+        .map_err(|failure| failure.within(format!("cannot install {target}")))
 }
 
 /// Fails unless `target` can replace the agent that reports `status`.
