@@ -68,7 +68,9 @@ pub fn set_connected(lab: &Lab, host: &Host, is_connected: bool) -> Result<()> {
 /// # Errors
 /// keepalived does not start.
 pub fn float_address(lab: &Lab) -> Result<[Job; 2]> {
-    let first = code_block(include_str!("../../docs/guides/float-an-address.md"), "text")?;
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/float-an-address.md");
+    let page = fs::read_to_string(path).context(path)?;
+    let first = code_block(&page, "text")?;
     let second = first
         .replace("192.0.2.2\n", "PEER\n")
         .replace("192.0.2.1\n", "192.0.2.2\n")

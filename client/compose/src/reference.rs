@@ -1,10 +1,16 @@
 //! Checks `docs/reference/x-overlayd.md` against the key tables that the parser uses.
 
+use std::fs;
+use std::sync::LazyLock;
+
 use super::keys::Keys;
 use super::schema::PLACES;
 use super::{Request, Source, Stack, read};
 
-const PAGE: &str = include_str!("../../../docs/reference/x-overlayd.md");
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/x-overlayd.md");
+    fs::read_to_string(path).expect(path)
+});
 
 /// The heading of each table on the page, and the schema definition that it describes.
 const SECTIONS: [(&str, &str); 4] = [
@@ -70,7 +76,7 @@ fn page_lists_every_key_and_no_other() {
         total += keys.len();
     }
     assert!(unvisited.is_empty(), "not on the page: {unvisited:?}");
-    assert_eq!(rows(PAGE).count(), total, "the page has keys outside the known sections");
+    assert_eq!(rows(&PAGE).count(), total, "the page has keys outside the known sections");
 }
 
 #[test]

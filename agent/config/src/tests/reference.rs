@@ -3,6 +3,8 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::fs;
+use std::sync::LazyLock;
 
 use clap::builder::Resettable;
 use clap::{Args as _, Command, FromArgMatches as _};
@@ -11,7 +13,10 @@ use super::{file, none, read};
 use crate::settings::SETTINGS;
 use crate::{Config, Flags};
 
-const PAGE: &str = include_str!("../../../../docs/reference/configuration.md");
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+    fs::read_to_string(path).expect(path)
+});
 
 /// A row of the settings table.
 struct Row {
