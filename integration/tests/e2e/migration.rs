@@ -9,7 +9,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Finished, Host, Lab, Scenario, eventually, fetch_compose};
+use integration::{
+    Engine, Feature, Finished, Host, Lab, Release, Scenario, eventually, fetch_compose,
+};
 use serde_json::json;
 
 use crate::discovery::get;
@@ -63,6 +65,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("migration::backup_of_format_1_is_restored_whole", 2, backup_of_a_worker),
         Scenario::new("migration::home_directory_of_d38cd084_keeps_its_release", 1, home_directory)
             .needs(&with_docker),
+        Scenario::new("migration::a_host_joins_a_cluster_of_level_5", 3, join_at_level_5)
+            .full_tier()
+            .needs_release(Release::Previous),
     ];
     scenarios.extend(local_state::scenarios());
     scenarios
@@ -192,6 +197,32 @@ fn raises_the_level(lab: &Lab, cluster: &ReleasedCluster) -> Result<()> {
         ensure_contains(&deployed_project(manager)?, project, "project")?;
     }
     raised.prints(&["from 6 to "])
+}
+
+/// Host 1 runs 0.5.0. Host 2 is down and last ran 0.4.0, so only its facts show its level.
+fn join_at_level_5(lab: &Lab) -> Result<()> {
+    let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    extract(lab, "d38cd084.tar.xz")?;
+    h1.install(Some(Release::Previous));
+    h1.start_agent(&[])?;
+    h1.overlayd(&["node", "trust-disk"])?.ok()?;
+    h3.start_agent(&[])?;
+    h3.join(h1)?;
+    h3.expect_problem("member_outdated", true)?;
+    h3.expect_problem_text("overlayd on h2 is below protocol level 6", TIMEOUT)?;
+
+    h2.install(Some(Release::Previous));
+    h2.start_agent(&[])?;
+    lab.all_alive()?;
+    h3.expect_problem("member_outdated", false)?;
+
+    // Every member runs 0.5.0 now, and the level has not been raised.
+    h3.overlayd(&["node", "leave"])?.ok()?;
+    let status = h1.local_status()?;
+    ensure!(status["cluster"]["level"] == 5, "{status}");
+    h3.join(h1)?;
+    lab.all_alive()?;
+    h3.expect_problem("member_outdated", false)
 }
 
 /// Host 1 has lost its disk. The backup has format 2.

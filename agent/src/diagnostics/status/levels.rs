@@ -50,7 +50,7 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
         );
         problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
-    // This host may not have had a handshake with such a member.
+    // Only its facts show a member that is down, or to which this host has no direct path.
     let is_refused = |id| members.0.get(id).is_some_and(|member| member.outdated.is_some());
     let unsupported = state.members_below(Level::LOWEST);
     let unsupported = unsupported.filter(|node| node.facts.is_some() && !is_refused(&node.id));

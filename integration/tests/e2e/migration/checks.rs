@@ -1,4 +1,4 @@
-//! What the scenarios of both kinds of old data check.
+//! Probes of hosts and sandboxes that the migration scenarios share.
 
 use std::time::Duration;
 
