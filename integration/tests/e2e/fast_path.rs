@@ -19,6 +19,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .full_tier()
         .needs_release(Release::Previous),
+        Scenario::new("fast_path::auto_is_postponed_while_endpoints_run", 2, postponement)
+            .full_tier(),
     ]
 }
 
@@ -99,6 +101,49 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     h1.stop_agent()?;
     h1.overlayd(&["teardown"])?.ok()?;
     ensure!(!has_filter(h1)?, "teardown left a filter");
+    Ok(())
+}
+
+/// Adding a qdisc drops packets, so `auto` adds none under endpoints that started with `off`.
+fn postponement(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    lab.hosts().iter().try_for_each(|host| host.configure("fast_path", Some("off")))?;
+    lab.form_cluster()?;
+    h1.apply(STACK)?;
+    lab.converged()?;
+    let client = h1.run("shop_back", "client", &["sleep", "600"])?;
+    let far = server(h2, "far", &[])?;
+    for host in lab.hosts() {
+        host.configure("fast_path", Some("auto"))?;
+        host.switch_to(None)?;
+        is_postponed(host)?;
+        takes(Path::Bridge, &[host], &client, far.v4())?;
+    }
+
+    // `on` does not wait.
+    h1.configure("fast_path", Some("on"))?;
+    h1.switch_to(None)?;
+    takes(Path::Fast, &[h1], &client, far.v4())?;
+    ensure!(has_filter(h1)?, "`on` added no filter");
+
+    // `auto` waits for a start without endpoints.
+    drop(far);
+    eventually("only the client is left", SOON, || {
+        let endpoints = h2.list(&["endpoint", "ls"])?;
+        ensure!(endpoints.len() == 1, "{endpoints:?}");
+        Ok(())
+    })?;
+    h2.expect_no_drift(SOON)?;
+    h2.switch_to(None)?;
+    let far = server(h2, "far", &[])?;
+    takes(Path::Fast, &[h1, h2], &client, far.v4())
+}
+
+fn is_postponed(host: &Host) -> Result<()> {
+    host.expect_no_drift(SOON)?;
+    let status = host.overlayd(&["status", "--local"])?.ok()?;
+    ensure!(status.contains("not active: endpoints were running without it"), "{status}");
+    ensure!(!status.contains("fast_path_unavailable") && !has_filter(host)?, "{status}");
     Ok(())
 }
 
