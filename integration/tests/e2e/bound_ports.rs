@@ -6,7 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use integration::{Feature, Host, Lab, Namespace, Scenario, ask, echo, eventually};
+use integration::{Feature, Lab, Namespace, Scenario, ask, echo, eventually};
+
+use crate::fast_path_routed::sockets::{TCP, UDP};
+use crate::vips::{Flow, Path};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     Scenario::new("ports::a_bound_port_is_closed_to_other_links", 2, closed_to_other_links)
@@ -55,9 +58,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn closed_to_other_links(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    let lan = neighbour(lab, h1, "lan", ["203.0.113", "2001:db8:77"])?;
+    let lan = neighbour(lab, h1.namespace(), "lan", ["203.0.113", "2001:db8:77"])?;
     // This link stands for a second LAN, and for Docker's bridge.
-    let other = neighbour(lab, h1, "other", ["172.31.0", "2001:db8:78"])?;
+    let other = neighbour(lab, h1.namespace(), "other", ["172.31.0", "2001:db8:78"])?;
     lab.form_cluster()?;
     h1.apply(FILE)?;
     h1.overlayd(&["network", "create", "apart"])?.ok()?;
@@ -97,18 +100,38 @@ fn closed_to_other_links(lab: &Lab) -> Result<()> {
     ] {
         ensure!(done.code == 1 && done.to_string().contains(text), "{text}: {done}");
     }
+    binding_cuts_open_flows(lab, &lan, &other)?;
     h1.overlayd(&["verify"])?.ok().map(drop)
 }
 
-/// A machine on a new `link` of the host, which is its default gateway.
-fn neighbour(lab: &Lab, host: &Host, link: &str, [v4, v6]: [&str; 2]) -> Result<Namespace> {
+/// Binds the port of `listed` to the link `lan`, while both links have flows through it.
+fn binding_cuts_open_flows(lab: &Lab, lan: &Namespace, other: &Namespace) -> Result<()> {
+    let address = LAN[0].parse()?;
+    let (mut kept, mut cut) = (Vec::new(), Vec::new());
+    for protocol in [TCP, UDP] {
+        kept.push(Path::new(lan, address, 7003).open_to(protocol, "listed")?);
+        cut.push(Path::new(other, address, 7003).open_to(protocol, "listed")?);
+    }
+    lab.host(1).apply(&FILE.replace("{sources:", "{interface: lan, sources:"))?;
+    lab.converged()?;
+    kept.iter().try_for_each(|flow| flow.expect_backend("listed"))?;
+    cut.iter().try_for_each(Flow::expect_drop)
+}
+
+/// A machine on a new `link` of its default gateway.
+pub(crate) fn neighbour(
+    lab: &Lab,
+    gateway: &Namespace,
+    link: &str,
+    [v4, v6]: [&str; 2],
+) -> Result<Namespace> {
     let machine = lab.namespace(link)?;
     let path = machine.path().display();
     let near = format!(
         "ip link add {link} up type veth peer name eth0 netns {path}
          ip addr add {v4}.1/24 dev {link}; ip addr add {v6}::1/64 dev {link} nodad"
     );
-    host.namespace().exec(&["sh", "-ec", &near])?;
+    gateway.exec(&["sh", "-ec", &near])?;
     let far = format!(
         "ip link set eth0 up; ip addr add {v4}.2/24 dev eth0; ip addr add {v6}::2/64 dev eth0 nodad
          ip route add default via {v4}.1; ip route add default via {v6}::1"

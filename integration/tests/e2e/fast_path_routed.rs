@@ -5,7 +5,7 @@ mod full_caches;
 mod high_ports;
 mod published;
 mod site;
-mod sockets;
+pub(crate) mod sockets;
 mod survival;
 
 use std::fs;
@@ -22,6 +22,11 @@ use sockets::{End, Route, Station, TCP, TEXT};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let mut all = vec![
         Scenario::new("fast_path_routed::skips_routers_and_keeps_their_rules", 2, every_path),
+        Scenario::new(
+            "fast_path_routed::survives_a_crash_and_the_end_of_isolation_without_offloads",
+            2,
+            survival::crash_and_end_of_isolation,
+        ),
         Scenario::new("fast_path_routed::skips_routers_on_nic_links_and_linux_6_12", 2, |lab| {
             use_older_servers(lab).and_then(|()| every_path(lab))
         })

@@ -126,6 +126,7 @@ mod top;
 mod traffic;
 mod transcript;
 mod upgrade;
+mod vips;
 mod why;
 mod why_faults;
 
@@ -165,6 +166,7 @@ fn main() -> ExitCode {
         addresses::scenarios(),
         sandboxes::scenarios(),
         services::scenarios(),
+        vips::scenarios(),
         servers::scenarios(),
         replicas::scenarios(),
         replicated::scenarios(),

@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use integration::{Lab, Namespace, Sandbox, Scenario, ask, echo, eventually_equals};
+use anyhow::Result;
+use integration::{Lab, Sandbox, Scenario, ask, echo, eventually_equals};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![
-        Scenario::new("prefer_same::traffic_stays_in_its_site", 3, stays_in_its_site),
-        Scenario::new("prefer_same::combines_with_weights_and_affinity", 2, combined).full_tier(),
-    ]
+    vec![Scenario::new("prefer_same::traffic_stays_in_its_site", 3, stays_in_its_site)]
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,34 +42,6 @@ fn stays_in_its_site(lab: &Lab) -> Result<()> {
     expect(&["h3"])?;
     h1.overlayd(&["node", "drain", "h3"])?.ok()?;
     expect(&["h2"])
-}
-
-/// The client's site has the backends `a` and `b`, and the other site has `far`.
-fn combined(lab: &Lab) -> Result<()> {
-    lab.form_cluster()?;
-    let (h1, h2) = (lab.host(1), lab.host(2));
-    h1.apply(FILE)?;
-    h1.overlayd(&["node", "update", "--label-add", "zone=home", "h1"])?.ok()?;
-    let mut backends = Vec::new();
-    for (host, name) in [(h1, "a"), (h1, "b"), (h2, "far")] {
-        backends.push(host.run_with("net", name, &["--service", "web"], &echo(name, &["7"]))?);
-    }
-    let client = h1.run("net", "client", &["sleep", "600"])?;
-    let shares_with = |keys: &str| -> Result<[usize; 3]> {
-        h1.apply(&FILE.replace("zone", &format!("zone, {keys}")))?;
-        lab.converged()?;
-        // A UDP flow that reuses the source port of an earlier one would keep that one's backend.
-        Namespace::of_process(client.pid()).exec(&["conntrack", "-F"])?;
-        let replies = client.exec(&ask(&[&["each", "7"][..], &["web"; 100]].concat()))?;
-        Ok([" a ", " b ", " far "].map(|name| replies.matches(name).count()))
-    };
-    let [a, b, far] = shares_with("weight: {a: 7, b: 1, far: 100}")?;
-    ensure!(a > 2 * b && b > 0 && far == 0, "weights: {a}, {b} and {far}");
-    let shares = shares_with("weight: {a: 0, b: 0}")?;
-    ensure!(shares == [0, 0, 200], "no eligible backend in the site: {shares:?}");
-    let shares = shares_with("affinity: client-ip, weight: {far: 100}")?;
-    ensure!([[200, 0, 0], [0, 200, 0]].contains(&shares), "affinity: {shares:?}");
-    Ok(())
 }
 
 /// Waits until the VIP, the published port and DNS all use exactly the backends of these hosts.

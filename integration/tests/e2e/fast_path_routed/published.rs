@@ -11,7 +11,11 @@ use crate::fast_path_policies::raw::{Packet, RST, RawSocket};
 
 pub(super) fn scenarios() -> [Scenario; 2] {
     [
-        Scenario::new("fast_path_routed::published_counters_survive_a_crash", 2, crash),
+        Scenario::new(
+            "fast_path_routed::published_counters_restart_with_their_table",
+            2,
+            deleted_table,
+        ),
         Scenario::new("fast_path_routed::published_flows_are_drained", 2, drain),
     ]
 }
@@ -81,8 +85,9 @@ pub(super) fn resets_close_conntrack_entries(site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
-fn crash(lab: &Lab) -> Result<()> {
-    let site = Site::start(lab)?;
+/// Kills and starts the agent of host 1. Returns the bytes that each direction carried meanwhile.
+pub(super) fn counters_survive_a_crash(site: &Site<'_>) -> Result<u64> {
+    let lab = site.lab;
     let connections = site.open_fast("published")?;
     let [_, sent, received] = totals(lab)?;
     lab.host(1).kill_agent()?;
@@ -94,6 +99,12 @@ fn crash(lab: &Lab) -> Result<()> {
         ensure!(now[1] >= sent + bytes && now[2] >= received + bytes, "{now:?}");
         Ok(())
     })?;
+    Ok(bytes)
+}
+
+fn deleted_table(lab: &Lab) -> Result<()> {
+    let site = Site::start(lab)?;
+    let bytes = counters_survive_a_crash(&site)?;
     for netns in routers(lab.hosts()) {
         netns.exec(&["nft", "delete table inet overlayd"])?;
     }

@@ -13,26 +13,26 @@ use integration::{Namespace, Sandbox};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{self, AddressFamily, RecvFlags, Shutdown, SocketFlags, SocketType};
 
-pub(super) const TCP: SocketType = SocketType::STREAM;
-pub(super) const UDP: SocketType = SocketType::DGRAM;
+pub(crate) const TCP: SocketType = SocketType::STREAM;
+pub(crate) const UDP: SocketType = SocketType::DGRAM;
 /// The start of every message.
-pub(super) const TEXT: &str = "ovt-cleartext";
+pub(crate) const TEXT: &str = "ovt-cleartext";
 /// A server port in the ephemeral range.
-pub(super) const HIGH_PORT: u16 = 60_000;
+pub(crate) const HIGH_PORT: u16 = 60_000;
 /// Callers retry a connection that does not open in this time.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A namespace that can be a client, or a server on ports 80, 81 and [`HIGH_PORT`].
-pub(super) struct Station {
-    pub(super) netns: Namespace,
-    pub(super) addresses: [IpAddr; 2],
+pub(crate) struct Station {
+    pub(crate) netns: Namespace,
+    pub(crate) addresses: [IpAddr; 2],
     listeners: Vec<(u16, OwnedFd)>,
     _sandbox: Option<Sandbox>,
 }
 
 impl Station {
-    pub(super) fn new(netns: Namespace, v4: &str, v6: &str) -> Result<Self> {
+    pub(crate) fn new(netns: Namespace, v4: &str, v6: &str) -> Result<Self> {
         let mut listeners = Vec::new();
         for port in [80, 81, HIGH_PORT] {
             let listener = bind(&netns, TCP, (Ipv6Addr::UNSPECIFIED, port).into())?;
@@ -42,7 +42,7 @@ impl Station {
         Ok(Self { netns, addresses: [v4.parse()?, v6.parse()?], listeners, _sandbox: None })
     }
 
-    pub(super) fn in_sandbox(sandbox: Sandbox) -> Result<Self> {
+    pub(crate) fn in_sandbox(sandbox: Sandbox) -> Result<Self> {
         let station = Self::new(Namespace::of_process(sandbox.pid()), sandbox.v4(), sandbox.v6())?;
         Ok(Self { _sandbox: Some(sandbox), ..station })
     }
@@ -50,41 +50,41 @@ impl Station {
 
 /// One path, with one protocol and IP family.
 #[derive(Clone, Copy)]
-pub(super) struct Route<'a> {
-    pub(super) name: &'static str,
-    pub(super) protocol: SocketType,
+pub(crate) struct Route<'a> {
+    pub(crate) name: &'static str,
+    pub(crate) protocol: SocketType,
     /// 0 for IPv4 and 1 for IPv6.
-    pub(super) family: usize,
-    pub(super) client: &'a Station,
-    pub(super) server: &'a Station,
-    pub(super) first_client_port: u16,
-    pub(super) server_port: u16,
+    pub(crate) family: usize,
+    pub(crate) client: &'a Station,
+    pub(crate) server: &'a Station,
+    pub(crate) first_client_port: u16,
+    pub(crate) server_port: u16,
     /// The address that the client connects to.
-    pub(super) target: SocketAddr,
+    pub(crate) target: SocketAddr,
     /// The client's address as the server must see it.
-    pub(super) source: IpAddr,
+    pub(crate) source: IpAddr,
 }
 
 impl<'a> Route<'a> {
     /// A client port that no recent connection has, so that counters can be keyed by it.
-    pub(super) fn next_port(&self) -> u16 {
+    pub(crate) fn next_port(&self) -> u16 {
         static USED: AtomicU16 = AtomicU16::new(0);
         self.first_client_port + USED.fetch_add(1, Ordering::Relaxed) % 20_000
     }
 
     /// Connects the client only.
-    pub(super) fn dial(&self, port: u16) -> Result<File> {
+    pub(crate) fn dial(&self, port: u16) -> Result<File> {
         let address = (self.client.addresses[self.family], port).into();
         let socket = bind(&self.client.netns, self.protocol, address)?;
         net::connect(&socket, &self.target).map_err(std::io::Error::from)?;
         Ok(socket.into())
     }
 
-    pub(super) fn open(&self) -> Result<Connection<'a>> {
+    pub(crate) fn open(&self) -> Result<Connection<'a>> {
         self.open_from(self.next_port()).with_context(|| format!("cannot open {self}"))
     }
 
-    pub(super) fn open_from(&self, port: u16) -> Result<Connection<'a>> {
+    pub(crate) fn open_from(&self, port: u16) -> Result<Connection<'a>> {
         let mut client = self.dial(port)?;
         let server = if self.protocol == TCP {
             let listener =
@@ -116,7 +116,7 @@ impl<'a> Route<'a> {
     }
 
     /// Checks that a new connection fails with a reset or an ICMP error other than a closed port's.
-    pub(super) fn is_rejected(&self) -> Result<()> {
+    pub(crate) fn is_rejected(&self) -> Result<()> {
         let attempt = self.dial(self.next_port()).and_then(|mut client| {
             if self.protocol == UDP {
                 client.write_all(&[0])?;
@@ -143,7 +143,7 @@ impl fmt::Display for Route<'_> {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End {
+pub(crate) enum End {
     Client,
     Server,
 }
@@ -157,23 +157,23 @@ impl End {
     }
 }
 
-pub(super) struct Connection<'a> {
-    pub(super) route: Route<'a>,
+pub(crate) struct Connection<'a> {
+    pub(crate) route: Route<'a>,
     /// The client's port.
-    pub(super) port: u16,
+    pub(crate) port: u16,
     ends: [File; 2],
 }
 
 impl Connection<'_> {
     /// Sends `rounds` messages in each direction.
-    pub(super) fn exchange(&self, first: End, rounds: u64, bytes: usize) -> Result<()> {
+    pub(crate) fn exchange(&self, first: End, rounds: u64, bytes: usize) -> Result<()> {
         (0..rounds)
             .flat_map(|_| [first, first.other()])
             .try_for_each(|from| self.send(from, bytes).with_context(|| self.describe(from)))
     }
 
     /// Exchanges more than a TCP handshake's window, which outdates a bypassed conntrack entry.
-    pub(super) fn transfer(&self, first: End) -> Result<()> {
+    pub(crate) fn transfer(&self, first: End) -> Result<()> {
         if self.route.protocol == UDP {
             return self.exchange(first, 5, 1000);
         }
@@ -183,12 +183,12 @@ impl Connection<'_> {
     }
 
     /// Writes a byte, and does not wait for it.
-    pub(super) fn write(&self, from: End) -> Result<()> {
+    pub(crate) fn write(&self, from: End) -> Result<()> {
         Ok(self.end(from).write_all(&[0])?)
     }
 
     /// Sends a FIN in each direction.
-    pub(super) fn close(&self, first: End) -> Result<()> {
+    pub(crate) fn close(&self, first: End) -> Result<()> {
         for from in [first, first.other()] {
             net::shutdown(self.end(from), Shutdown::Write).with_context(|| self.describe(from))?;
             let read = self.end(from.other()).read(&mut [0]);
@@ -198,19 +198,19 @@ impl Connection<'_> {
     }
 
     /// Closes one end with a reset, and waits until the other gets it.
-    pub(super) fn reset(&self, from: End) -> Result<()> {
+    pub(crate) fn reset(&self, from: End) -> Result<()> {
         net::connect_unspec(self.end(from))?;
         self.await_reset(from.other())
     }
 
-    pub(super) fn await_reset(&self, at: End) -> Result<()> {
+    pub(crate) fn await_reset(&self, at: End) -> Result<()> {
         let read = self.end(at).read(&mut [0]).map_err(|error| error.kind());
         ensure!(read == Err(ErrorKind::ConnectionReset), "{}: {read:?}", self.describe(at.other()));
         Ok(())
     }
 
     /// Checks that the next message is rejected and not delivered.
-    pub(super) fn is_cut(&self, from: End) -> Result<()> {
+    pub(crate) fn is_cut(&self, from: End) -> Result<()> {
         let is_delivered = || {
             net::recv(self.end(from.other()), &mut [0; 1], RecvFlags::DONTWAIT)
                 .is_ok_and(|(len, _)| len > 0)
@@ -242,7 +242,11 @@ impl Connection<'_> {
     }
 }
 
-fn bind(netns: &Namespace, protocol: SocketType, address: SocketAddr) -> Result<OwnedFd> {
+pub(crate) fn bind(
+    netns: &Namespace,
+    protocol: SocketType,
+    address: SocketAddr,
+) -> Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket =
         netns.within(|| Ok(net::socket_with(family, protocol, SocketFlags::CLOEXEC, None)?))?;
@@ -255,7 +259,7 @@ fn bind(netns: &Namespace, protocol: SocketType, address: SocketAddr) -> Result<
     Ok(socket)
 }
 
-fn set_timeouts(socket: impl AsFd, timeout: Duration) -> Result<()> {
+pub(crate) fn set_timeouts(socket: impl AsFd, timeout: Duration) -> Result<()> {
     sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(timeout))?;
     Ok(sockopt::set_socket_timeout(&socket, Timeout::Send, Some(timeout))?)
 }

@@ -5,10 +5,10 @@ use integration::{Host, Lab, Release, Scenario, eventually};
 
 use super::site::{Site, routers};
 use super::sockets::{Connection, End, TCP};
-use super::{SOON, use_older_servers};
+use super::{SOON, published, transfer_on_every_path, use_older_servers};
 use crate::fast_path_policies::raw::{Packet, RawSocket, SYN};
 
-pub(super) fn scenarios() -> [Scenario; 9] {
+pub(super) fn scenarios() -> [Scenario; 8] {
     let scenario =
         |name: &str, hosts, test| Scenario::new(&format!("fast_path_routed::{name}"), hosts, test);
     [
@@ -17,7 +17,6 @@ pub(super) fn scenarios() -> [Scenario; 9] {
             use_older_servers(lab).and_then(|()| fallbacks(lab))
         }),
         scenario("survives_restarts_and_being_turned_off", 2, restarts),
-        scenario("survives_the_end_of_isolation", 2, servers_are_opened),
         scenario("survives_a_partition", 2, partition),
         scenario("survives_a_full_flow_map", 2, full_map),
         scenario("survives_upgrade_and_rollback", 2, upgrade).needs_release(Release::Previous),
@@ -135,18 +134,29 @@ fn fallbacks(lab: &Lab) -> Result<()> {
     })
 }
 
-/// The routers do not adopt a connection from an isolated client to an open server by themselves.
-fn servers_are_opened(lab: &Lab) -> Result<()> {
+pub(super) fn crash_and_end_of_isolation(lab: &Lab) -> Result<()> {
+    lab.use_nic_links()?;
     let site = Site::start(lab)?;
-    Traffic::new(&site, site.open_fast("")?).survives("the servers lose their policies", || {
-        let mut policies = lab.host(1).list(&["policy", "ls"])?;
-        policies.retain(|policy| policy["to"] == "tier=db");
-        ensure!(policies.len() == 5, "{policies:?}");
-        let ids = policies.iter().filter_map(|policy| policy["id"].as_str());
-        lab.host(1).overlayd(&["policy", "rm"].into_iter().chain(ids).collect::<Vec<_>>())?.ok()?;
-        lab.converged()?;
+    transfer_on_every_path(&site)?;
+    let traffic = Traffic::new(&site, site.open_fast("")?);
+    traffic.survives("host 1 crashes, and host 2 restarts", || {
+        published::counters_survive_a_crash(&site)?;
+        lab.host(2).switch_to(None)?;
         site.open_fast("").map(drop)
-    })
+    })?;
+    traffic.survives("the servers lose their policies", || open_the_servers(&site))
+}
+
+/// The routers do not adopt a connection from an isolated client to an open server by themselves.
+fn open_the_servers(site: &Site<'_>) -> Result<()> {
+    let h1 = site.lab.host(1);
+    let mut policies = h1.list(&["policy", "ls"])?;
+    policies.retain(|policy| policy["to"] == "tier=db");
+    ensure!(policies.len() == 5, "{policies:?}");
+    let ids = policies.iter().filter_map(|policy| policy["id"].as_str());
+    h1.overlayd(&["policy", "rm"].into_iter().chain(ids).collect::<Vec<_>>())?.ok()?;
+    site.lab.converged()?;
+    site.open_fast("").map(drop)
 }
 
 /// An IPsec policy suspends the fast path between hosts.
