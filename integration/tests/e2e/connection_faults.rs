@@ -25,18 +25,16 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("a_segment_outside_the_window_is_ignored", stray_segments),
         scenario("a_server_continues_after_the_host_loses_its_state", lost_state),
         scenario("a_connection_resumes_wherever_its_entry_is_lost", lost_entries::anywhere),
+        scenario("a_restricted_connection_with_snat_resumes", lost_entries::restricted_with_snat),
         scenario("a_connection_with_snat_resumes", lost_entries::with_snat).full_tier(),
         scenario("a_restricted_connection_resumes", lost_entries::restricted).full_tier(),
         scenario("a_connection_resumes_without_cap_net_broadcast", lost_entries::without_broadcast)
             .full_tier(),
-        scenario("an_expired_entry_leaves_no_end_waiting", lost_entries::expired).full_tier(),
         scenario("only_open_connections_are_reported", lost_entries::reports).full_tier(),
-        scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
+        scenario("a_lost_entry_leaves_no_end_waiting", lost_entries::no_end_waits),
         scenario("a_changed_port_resets_both_ends", changed_ports::both_ends_are_reset),
         scenario("of_two_clients_with_one_port_only_one_resumes", changed_ports::two_clients),
         scenario("an_ack_before_the_probe_can_reset_both_ends", lost_entries::early_ack),
-        scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
-        scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),
         scenario("a_segment_without_an_entry_does_not_loop", lost_entries::no_loop),
         scenario("a_policy_for_the_opposite_direction_keeps_nothing_open", revocation::high_ports),
         scenario("a_syn_that_misses_the_nat_is_not_refused", missed_nat),
@@ -133,7 +131,7 @@ fn lost_state(lab: &Lab) -> Result<()> {
         flush()?;
         server.send_to(b"x", peer)?;
     }
-    Ok(())
+    lost_entries::without_agent(lab, &database).context("without an agent")
 }
 
 /// An empty chain stands in for the moment in which a table is replaced.

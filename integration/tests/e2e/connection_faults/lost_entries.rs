@@ -25,8 +25,17 @@ pub(super) fn with_snat(lab: &Lab) -> Result<()> {
 }
 
 pub(super) fn restricted(lab: &Lab) -> Result<()> {
+    lose_entries(lab, &restricted_file())
+}
+
+pub(super) fn restricted_with_snat(lab: &Lab) -> Result<()> {
+    let file = restricted_file().replace("drain", "source_ip: snat, drain");
+    idle_connections_resume(lab, &Database::start(lab, &file)?)
+}
+
+fn restricted_file() -> String {
     let file = FILE.replace("drain", "allow_from: [client], allow_to: [], drain");
-    lose_entries(lab, &format!("{file}    driver_opts: {{encrypted: 'true'}}\n"))
+    format!("{file}    driver_opts: {{encrypted: 'true'}}\n")
 }
 
 /// The sandboxes cannot share a netfilter socket, so each reports its losses on its own.
@@ -46,10 +55,14 @@ pub(super) fn without_broadcast(lab: &Lab) -> Result<()> {
 
 fn lose_entries(lab: &Lab, file: &str) -> Result<()> {
     let database = Database::start(lab, file)?;
-    let namespaces = tracking_namespaces(lab, &database);
-    let mut connections = connect_on_every_path(lab, &database)?;
-    connections.push(connect_outbound(lab, &database)?);
-    for namespace in &namespaces {
+    idle_connections_resume(lab, &database)?;
+    early_senders_wake_their_peers(lab, &database)
+}
+
+fn idle_connections_resume(lab: &Lab, database: &Database) -> Result<()> {
+    let mut connections = connect_on_every_path(lab, database)?;
+    connections.push(connect_outbound(lab, database)?);
+    for namespace in &tracking_namespaces(lab, database) {
         let place = namespace.path().display();
         connections.iter().try_for_each(settle)?;
         let before = open_entries(namespace)?;
@@ -70,11 +83,14 @@ fn lose_entries(lab: &Lab, file: &str) -> Result<()> {
         server.shutdown(Shutdown::Write)?;
         ensure!(client.read(&mut [0])? == 0, "{path}: expected the server's FIN");
     }
+    Ok(())
+}
 
-    // The ends act before the agents can.
-    for kind in namespaces.chunks(lab.hosts().len()) {
-        let written = connect_on_every_path(lab, &database)?;
-        let closed = connect_on_every_path(lab, &database)?;
+/// The ends act before the agents can.
+fn early_senders_wake_their_peers(lab: &Lab, database: &Database) -> Result<()> {
+    for kind in tracking_namespaces(lab, database).chunks(lab.hosts().len()) {
+        let written = connect_on_every_path(lab, database)?;
+        let closed = connect_on_every_path(lab, database)?;
         let lose = || {
             kind.iter().try_for_each(flush)?;
             for (written, closed) in written.iter().zip(&closed) {
@@ -93,15 +109,25 @@ fn lose_entries(lab: &Lab, file: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn expired(lab: &Lab) -> Result<()> {
+pub(super) fn no_end_waits(lab: &Lab) -> Result<()> {
     let database = Database::start(lab, FILE)?;
-    for namespace in tracking_namespaces(lab, &database) {
+    expiry_wakes_the_client(lab, &database).context("an expired entry")?;
+    new_rule_applies(lab, &database).context("a new rule")?;
+    other_backend_resets_both_ends(lab, &database).context("another backend")
+}
+
+fn expiry_wakes_the_client(lab: &Lab, database: &Database) -> Result<()> {
+    let mut expiring = Vec::new();
+    for namespace in tracking_namespaces(lab, database) {
         let timeout = "sysctl -w net.netfilter.nf_conntrack_tcp_timeout_established";
         namespace.sh(&format!("{timeout}=2"))?;
-        let connections = connect_on_every_path(lab, &database)?;
+        let connections = connect_on_every_path(lab, database)?;
         namespace.sh(&format!("{timeout}=432000"))?;
-        // A listing would delete the expired entries, which the server's segments should do.
-        sleep(Duration::from_millis(2200));
+        expiring.push((namespace, connections));
+    }
+    // A listing would delete the expired entries, which the server's segments should do.
+    sleep(Duration::from_millis(2200));
+    for (namespace, connections) in expiring {
         for Connection { path, client, mut server, .. } in connections {
             server.write_all(b"x")?;
             let place = namespace.path().display();
@@ -204,9 +230,8 @@ fn flush_events(lab: &Lab, namespace: &Namespace) -> Result<String> {
 }
 
 /// The connections would now get another backend, whose kernel does not know them.
-pub(super) fn other_backend(lab: &Lab) -> Result<()> {
-    let database = Database::start(lab, FILE)?;
-    let connections = connect_on_every_path(lab, &database)?;
+fn other_backend_resets_both_ends(lab: &Lab, database: &Database) -> Result<()> {
+    let connections = connect_on_every_path(lab, database)?;
     let h1 = lab.host(1);
     let _second = h1.run_with("back", "db2", &["--service", "db"], &["sleep", "600"])?;
     h1.apply(&FILE.replace("drain: 1s", "weight: {db1: 0}, drain: 1h"))?;
@@ -215,17 +240,12 @@ pub(super) fn other_backend(lab: &Lab) -> Result<()> {
         send(&connection.server, &connection.client)?;
         settle(connection)?;
     }
-    tracking_namespaces(lab, &database).iter().try_for_each(flush)?;
-    for Connection { path, client, server, .. } in &connections {
-        expect_wakeup(client).with_context(|| format!("the client of {path}"))?;
-        expect_wakeup(server).with_context(|| format!("the server of {path}"))?;
-    }
-    Ok(())
+    tracking_namespaces(lab, database).iter().try_for_each(flush)?;
+    connections.iter().try_for_each(Connection::is_reset_at_both_ends)
 }
 
 /// An operator flushes the table so that a rule for new connections applies to open ones.
-pub(super) fn banned(lab: &Lab) -> Result<()> {
-    let database = Database::start(lab, FILE)?;
+fn new_rule_applies(lab: &Lab, database: &Database) -> Result<()> {
     let h1 = lab.host(1);
     let mut connection = database.connect(lab.fabric().clone(), &h1.address(), 8080, "h1")?;
     settle(&connection)?;
@@ -235,7 +255,7 @@ pub(super) fn banned(lab: &Lab) -> Result<()> {
     flush(h1.namespace())?;
     let read = connection.client.read(&mut [0]).map_err(|error| error.kind());
     ensure!(read == Err(ErrorKind::ConnectionReset), "the client reads {read:?}");
-    Ok(())
+    h1.exec(&["nft", "delete table inet ovt-ban"]).map(drop)
 }
 
 /// The backend's router must not return a FIN to the router that it came from.
@@ -262,8 +282,7 @@ pub(super) fn no_loop(lab: &Lab) -> Result<()> {
 }
 
 /// The server sends bare ACKs first, which the client does not answer.
-pub(super) fn without_agent(lab: &Lab) -> Result<()> {
-    let database = Database::start(lab, FILE)?;
+pub(super) fn without_agent(lab: &Lab, database: &Database) -> Result<()> {
     let h1 = lab.host(1);
     let connect = || database.connect(lab.fabric().clone(), &h1.address(), 8080, "h1");
     let (connection, closed) = (connect()?, connect()?);
