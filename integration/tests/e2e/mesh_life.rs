@@ -5,7 +5,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Feature, Host, Job, Lab, Scenario, ask, echo, eventually};
+use integration::{Feature, Host, Job, Lab, Scenario, ask, echo, eventually, is_full_run};
+
+use crate::fast_path_routed::sockets::TCP;
+use crate::vips::Path;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -16,7 +19,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("mesh::an_internal_network_publishes_and_stays_closed", 2, internal)
             .needs(Feature::SERVICES),
         Scenario::new("mesh::a_backend_with_its_own_default_route_serves", 2, own_way_out)
-            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }
@@ -153,12 +155,13 @@ fn internal(lab: &Lab) -> Result<()> {
     client.ping(backend.v4())
 }
 
-/// An externally configured namespace keeps its default route, on both normal and internal
-/// networks.
+/// An externally configured namespace keeps its default route. The full tier also tries an internal
+/// network.
 fn own_way_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
-    for (network, name) in [("{}", "open"), ("{internal: true}", "inner")] {
+    let networks = [("{}", "open"), ("{internal: true}", "inner")];
+    for (network, name) in networks.into_iter().take(if is_full_run() { 2 } else { 1 }) {
         h1.apply(&FILE.replace("net: {}", &format!("net: {network}")))?;
         h2.expect_network("shop_net")?;
         let there = lab.namespace(name)?;
@@ -179,15 +182,12 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         // UDP is not checked: a wildcard socket would reply from the address of the default route.
         let _server = serve(there.command("python3"), h2, "echo", "7")?;
         for host in lab.hosts() {
-            eventually(&format!("{} serves the port", host.name()), TIMEOUT, || {
-                let words = ["each", "7000", &host.address(), &host.address_v6()];
-                let said = lab.fabric().exec(&ask(&words))?;
-                let seen = [lab.router(), lab.router_v6()].map(|own| format!(" echo {own} "));
-                let tcp = said.lines().filter(|line| line.starts_with("tcp "));
-                let good = tcp.filter(|line| seen.iter().any(|seen| line.contains(seen)));
-                ensure!(good.count() == 2, "{said}");
-                Ok(())
-            })?;
+            for (address, client) in
+                [(host.address(), lab.router()), (host.address_v6(), lab.router_v6())]
+            {
+                let path = Path::new(lab.fabric(), address.parse()?, 7000);
+                path.open_to(TCP, "echo")?.expect_client(client)?;
+            }
         }
         let routes = there.ip(&["route"])?;
         ensure!(routes.contains("default via 203.0.113.1 dev own0"), "{routes}");

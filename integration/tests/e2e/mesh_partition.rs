@@ -4,20 +4,21 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Lab, Scenario, ask, echo, eventually};
+use integration::{Feature, Host, Lab, Scenario, ask, echo, eventually, is_full_run};
 use serde_json::Value;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
+    // The third host is a worker that made neither claim.
+    let hosts = if is_full_run() { 3 } else { 2 };
     vec![
-        Scenario::new("mesh::a_port_claimed_on_both_sides_has_one_holder", 3, one_holder)
-            .full_tier()
+        Scenario::new("mesh::a_port_claimed_on_both_sides_has_one_holder", hosts, one_holder)
             .needs(Feature::SERVICES),
     ]
 }
 
 fn one_holder(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
-    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    let (h1, h2) = (lab.host(1), lab.host(2));
     let mut backends = Vec::new();
     for (host, project) in [(h1, "one"), (h2, "two")] {
         host.apply(&file(project, ""))?;
@@ -28,15 +29,17 @@ fn one_holder(lab: &Lab) -> Result<()> {
         let flags = ["--service", &format!("{project}_echo")];
         backends.push(host.run_with(&network, project, &flags, &echo(project, &["7"]))?);
     }
-    lab.cut(&[1], &[2, 3])?;
-    for (host, alive) in [(h1, 1), (h2, 2)] {
+    let others = Vec::from_iter(2..=lab.hosts().len());
+    lab.cut(&[1], &others)?;
+    for (host, alive) in [(h1, 1), (h2, others.len() as u64)] {
         host.expect_members(alive, "alive", Duration::from_secs(20))?;
     }
     for (host, project) in [(h1, "one"), (h2, "two")] {
         host.apply(&file(project, "ports: ['7000:7']"))?;
     }
-    for (host, holder) in [(h1, "one"), (h2, "two"), (h3, "two")] {
-        answers(lab, host, holder)?;
+    answers(lab, h1, "one")?;
+    for host in &lab.hosts()[1..] {
+        answers(lab, host, "two")?;
     }
 
     lab.heal()?;

@@ -9,7 +9,6 @@ use integration::{Feature, Job, Lab, Scenario, ask, echo, eventually};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("mesh::icmp_errors_and_large_packets_return", 3, errors_and_sizes)
-            .full_tier()
             .needs(Feature::SERVICES),
         Scenario::new(
             "mesh::a_backend_on_two_networks_replies_on_the_network_of_the_request",

@@ -10,6 +10,7 @@ use crate::drain::SERVER;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
+        Scenario::new("reachability::first_endpoint_avoids_a_blocked_tunnel", 3, blocked_tunnel),
         Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint)
             .full_tier(),
         Scenario::new("reachability::each_transport_has_its_own_verdict", 2, transports),
@@ -19,31 +20,36 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Host 1 runs only short jobs. Host 3 first has a blocked tunnel, and is then cut off.
-fn first_endpoint(lab: &Lab) -> Result<()> {
-    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+fn blocked_tunnel(lab: &Lab) -> Result<()> {
     create_services(lab)?;
-    let _backends = [backends(h2)?, backends(h3)?];
+    let _backends = [backend(lab.host(2), "plain")?, backend(lab.host(3), "plain")?];
     lab.converged()?;
-    let job = |network: &str| {
-        let args = ["run", "--network", network, "--", "python3", "-c", CLIENT, network];
-        Ok::<_, anyhow::Error>(h1.overlayd(&args)?.ok()?.trim().to_owned())
-    };
-    let expect = |network: &str, expected: &str| {
-        let seen = job(network)?;
-        ensure!(seen == expected, "on {network}: {seen}");
-        Ok(())
-    };
+    first_endpoint_sees(lab, "plain", "dns: h2 h3, vip: h2 h3")?;
+    block(lab.host(3), 7948)?;
+    first_endpoint_sees(lab, "plain", "dns: h2, vip: h2")
+}
+
+fn first_endpoint(lab: &Lab) -> Result<()> {
+    create_services(lab)?;
+    let _backends = [backends(lab.host(2))?, backends(lab.host(3))?];
+    lab.converged()?;
     for network in NETWORKS {
-        expect(network, "dns: h2 h3, vip: h2 h3")?;
+        first_endpoint_sees(lab, network, "dns: h2 h3, vip: h2 h3")?;
     }
-
-    block(h3, 7948)?;
-    expect("plain", "dns: h2, vip: h2")?;
-
     lab.cut(&[3], &[1, 2])?;
-    h1.expect_node("h3", "down", SOON)?;
-    NETWORKS.into_iter().try_for_each(|network| expect(network, "dns: h2, vip: h2"))
+    lab.host(1).expect_node("h3", "down", SOON)?;
+    for network in NETWORKS {
+        first_endpoint_sees(lab, network, "dns: h2, vip: h2")?;
+    }
+    Ok(())
+}
+
+/// Runs [`CLIENT`] as the only endpoint of host 1.
+fn first_endpoint_sees(lab: &Lab, network: &str, expected: &str) -> Result<()> {
+    let args = ["run", "--network", network, "--", "python3", "-c", CLIENT, network];
+    let seen = lab.host(1).overlayd(&args)?.ok()?;
+    ensure!(seen.trim() == expected, "on {network}: {seen}");
+    Ok(())
 }
 
 /// Two hosts share a plain and an encrypted network, and one port at a time is blocked in one
@@ -138,17 +144,17 @@ networks: {plain: {name: plain}, secret: {name: secret, driver_opts: {encrypted:
     lab.converged()
 }
 
-/// Starts a backend on each network. Its name and its response are the host's name.
+/// Starts a backend on each network.
 fn backends(host: &Host) -> Result<Vec<Sandbox>> {
-    let start = |network: &str| {
-        let server = ["python3", "-c", SERVER, host.name()];
-        let backend = host.run_with(network, host.name(), &["--service", network], &server)?;
-        eventually("the backend listens", SOON, || {
-            backend.exec(&["python3", "-c", "import socket; socket.create_connection(('::1', 80))"])
-        })?;
-        Ok(backend)
-    };
-    NETWORKS.into_iter().map(start).collect()
+    NETWORKS.into_iter().map(|network| backend(host, network)).collect()
+}
+
+/// Starts a backend whose name and response are the host's name.
+fn backend(host: &Host, network: &str) -> Result<Sandbox> {
+    let server = ["python3", "-c", SERVER, host.name()];
+    let mut backend = host.run_with(network, host.name(), &["--service", network], &server)?;
+    backend.job().expect_output("ready", SOON)?;
+    Ok(backend)
 }
 
 fn block(host: &Host, port: u16) -> Result<()> {
