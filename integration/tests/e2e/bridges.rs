@@ -101,6 +101,15 @@ fn ports(lab: &Lab) -> Result<()> {
         ensure!(page == "hello from h1\n", "{page}");
     }
 
+    h1.apply(SERVICE)?;
+    for client in [&near, &client] {
+        eventually_equals("the VIP forwards to web", SOON, "hello from h1\n", || {
+            client.curl("http://site/")
+        })?;
+        ensure!(client.resolve("site", 4)? != [web.v4()], "the service has no VIP");
+    }
+    h1.overlayd(&["service", "rm", "shop_site"])?.ok()?;
+
     // A removed bridge port is restored, even if the agent was down at the time.
     h1.kill_agent()?;
     client.curl("http://web/")?;
@@ -189,5 +198,10 @@ fn containers(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
+const SERVICE: &str = "\
+name: shop
+services: {site: {networks: [lan], x-overlayd: {select: {name: web}}}}
+networks: {lan: {external: true}}
+";
 const MAC: &str = "02:00:5e:10:00:01";
 const SOON: Duration = Duration::from_secs(15);

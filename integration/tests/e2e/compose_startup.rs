@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{
-    Engine, Feature, Host, Job, Lab, Sandbox, Scenario, ask, echo, eventually, fetch_compose,
+    Engine, Feature, Host, Job, Lab, Namespace, Sandbox, Scenario, ask, echo, eventually,
+    eventually_contains, fetch_compose,
 };
 
 use crate::compose::run;
+use crate::fast_path_routed::sockets::{TCP, UDP};
 use crate::services::write;
+use crate::vips;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -149,7 +152,7 @@ fn peers(lab: &Lab) -> Result<()> {
     h1.apply(RING)?;
     eventually("host 2 knows the service", SOON, || h2.json(&["service", "inspect", "ring_node"]))?;
     let member = |host: &Host, name| {
-        host.run_with("ring_default", name, &["--service", "ring_node"], &echo("member", &["80"]))
+        host.run_with("ring_default", name, &["--service", "ring_node"], &echo(name, &["80"]))
     };
     let (first, second) = (member(h1, "first")?, member(h2, "second")?);
     let client = h2.run("ring_default", "client", &["sleep", "600"])?;
@@ -160,17 +163,15 @@ fn peers(lab: &Lab) -> Result<()> {
             Ok(())
         })
     };
-    let responds = |replies: String| {
-        ensure!(replies.contains(" member "), "{replies}");
-        Ok(())
-    };
     let published = || lab.fabric().exec(&ask(&["each", "8080", &h2.address()]));
 
     [&first, &second, &client].into_iter().try_for_each(|from| resolves(from, 2))?;
-    let vip = client.resolve("node", 4)?.remove(0);
-    eventually("the VIP responds", SOON, || responds(client.exec(&ask(&["each", "80", &vip]))?))?;
+    let vip = client.resolve("node", 4)?[0].parse()?;
+    let vip = vips::Path::new(&Namespace::of_process(client.pid()), vip, 80);
+    let (connection, datagrams) = (vip.open_to(TCP, "second")?, vip.open_to(UDP, "second")?);
     let replies = published()?;
-    ensure!(!replies.contains(" member "), "a published port does not wait for health: {replies}");
+    let is_served = replies.contains(" first ") || replies.contains(" second ");
+    ensure!(!is_served, "a published port does not wait for health: {replies}");
 
     let mut command = first.command("python3");
     command.args(&echo("check", &["9200"])[1..]);
@@ -178,7 +179,15 @@ fn peers(lab: &Lab) -> Result<()> {
     resolves(&client, 1)?;
     let found = second.resolve("tasks.node", 4)?;
     ensure!(found.len() == 2, "the healthy member hides the starting one: {found:?}");
-    eventually("the published port responds", SOON, || responds(published()?))
+    eventually_contains("the published port responds", SOON, " first ", published)?;
+
+    // Only UDP leaves the starting member, and only once that has used up its retries.
+    lab.converged()?;
+    connection.expect_backend("second")?;
+    datagrams.expect_backend("second")?;
+    h1.apply(&RING.replace("start_period: 10m", "retries: 1"))?;
+    datagrams.expect_move("first")?;
+    connection.expect_backend("second")
 }
 
 /// Waits until the service's backends are exactly in these states.

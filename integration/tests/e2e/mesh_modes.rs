@@ -49,6 +49,11 @@ services:
     networks: [net]
     ports: ['7007:7/tcp', '7007:7/udp']
     x-overlayd: {local_first: true}
+  round:
+    networks: [net]
+    ports: ['7008:7/tcp', '7008:7/udp']
+    deploy: {endpoint_mode: dnsrr}
+    x-overlayd: {select: {name: [close-1, close-2]}}
 networks:
   net: {}
 ";
@@ -116,17 +121,21 @@ fn as_the_file_says(lab: &Lab) -> Result<()> {
         }
     }
     // A host with a local backend always uses it. Other hosts balance across all backends.
-    let many = |host: &Host| {
+    // With `dnsrr`, they do not publish the port.
+    let many = |host: &Host, port: &str| {
         let at = host.address();
         let times = [at.as_str(); 20];
-        lab.fabric().exec(&ask(&[&["each", "7007"], &times[..]].concat()))
+        lab.fabric().exec(&ask(&[&["each", port], &times[..]].concat()))
     };
     for (host, name) in [(h1, "close-1"), (h2, "close-2")] {
-        answers(lab, (&host.address(), "7007"), &format!("{name} {}", lab.router()))?;
-        let said = many(host)?;
-        ensure!(said.matches(&format!(" {name} ")).count() == 40, "not {name} alone: {said}");
+        for port in ["7007", "7008"] {
+            answers(lab, (&host.address(), port), &format!("{name} {}", lab.router()))?;
+            let said = many(host, port)?;
+            ensure!(said.matches(&format!(" {name} ")).count() == 40, "not {name} alone: {said}");
+        }
     }
-    let said = many(h3)?;
+    refuses(lab, (&h3.address(), "7008"))?;
+    let said = many(h3, "7007")?;
     ensure!(said.contains(" close-1 ") && said.contains(" close-2 "), "{said}");
     // The port is published only on that interface's addresses.
     let said = h1.exec(&ask(&["each", "7006", "203.0.113.1", "127.0.0.1"]))?;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Feature, Job, Lab, Scenario, eventually};
+use integration::{Feature, Job, Lab, Namespace, Sandbox, Scenario, eventually};
 use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -32,7 +33,8 @@ fn leads_outside(lab: &Lab) -> Result<()> {
     let shut = "    networks: [shut]\nnetworks: {shut: {external: true}}\n#";
     apply("[192.0.2.9:80]", shut)?.explains(1, &["network shut is internal"])?;
     let alias = "    networks: {default: {aliases: [store]}}\n";
-    apply(&format!("['{}:8000', '{name}:8000']", lab.router()), alias)?.ok()?;
+    let servers = format!("['{}:8000', '{name}:8000']", lab.router());
+    apply(&servers, alias)?.ok()?;
     for called in ["db", "store"] {
         let allow = ["policy", "allow", "--network", "shop_default", "client", called];
         h1.overlayd(&allow)?.explains(1, &["shop_db has external backends"])?;
@@ -73,7 +75,30 @@ fn leads_outside(lab: &Lab) -> Result<()> {
         std::thread::sleep(Duration::from_millis(100));
     }
     lab.converged()?;
-    client.curl("http://db:8000/").map(drop)
+    client.curl("http://db:8000/")?;
+
+    // Without the check, the server whose probed port is closed gets connections too.
+    let used = servers_on_another_port(lab, &client)?;
+    ensure!(used == BTreeSet::from([lab.outside().to_owned()]), "{used:?}");
+    apply(&servers, "    healthcheck: {disable: true}\n")?.ok()?;
+    lab.converged()?;
+    let used = servers_on_another_port(lab, &client)?;
+    ensure!(used == BTreeSet::from(both), "without a check: {used:?}");
+    Ok(())
+}
+
+/// The addresses at which connections to the VIP arrive, on a port that is not probed.
+fn servers_on_another_port(lab: &Lab, client: &Sandbox) -> Result<BTreeSet<String>> {
+    let listener = lab.fabric().within(|| Ok(TcpListener::bind("0.0.0.0:9000")?))?;
+    let vip = SocketAddr::new(client.resolve("db", 4)?[0].parse()?, 9000);
+    Namespace::of_process(client.pid()).within(|| {
+        let mut servers = BTreeSet::new();
+        for _ in 0..30 {
+            let _connection = TcpStream::connect_timeout(&vip, SOON)?;
+            servers.insert(listener.accept()?.0.local_addr()?.ip().to_string());
+        }
+        Ok(servers)
+    })
 }
 
 /// Starts an external web server that responds with its own address.

@@ -39,7 +39,13 @@ fn refused(lab: &Lab) -> Result<()> {
     ensure!(ports[0]["published"] == 8081, "{ports}");
     h1.overlayd(&["rm", "-f", &file])?.ok()?;
 
+    // With `--ports-later`, the process keeps its clients until it exits.
+    let later = h1.overlayd(&["apply", "-f", &file, "--ports-later"])?;
+    ensure!(later.code == 0 && later.to_string().contains(&owner), "{later}");
+    h2.expect_problem_text("not published here", Duration::from_secs(20))?;
+    ensure!(page(h1, h2)? == "hello from h2\n", "the process has lost its port");
     server.end()?;
+    let _web = served(lab, 1)?;
     h1.overlayd(&["apply", "-f", &file])?.ok()?;
     for host in lab.hosts() {
         held(host)?;
@@ -102,6 +108,7 @@ fn left_alone(lab: &Lab) -> Result<()> {
     h2.kill_agent()?;
     h2.kill_keeper()?;
     free(h2)?;
+    ensure!(page(h1, h2)? == "hello from h1\n", "the port needs the agent or the keeper");
     let server = Server::start(h2)?;
     h2.start_agent(&[])?;
     let reason = format!("taken by python3 (pid {})", server.pid());

@@ -8,7 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use integration::{
-    Engine, Feature, Job, Lab, Sandbox, Scenario, eventually, fetch_compose, is_full_run,
+    Engine, Feature, Job, Lab, Sandbox, Scenario, eventually, eventually_contains, fetch_compose,
+    is_full_run,
 };
 use rustix::process::Signal;
 
@@ -200,13 +201,20 @@ fn pause(lab: &Lab) -> Result<()> {
                  until test -e /tmp/fail; do sleep 1; done; exit 1";
     let flags = "run -d --name web --network shop_default --label overlayd.service=shop_web \
                  --health-interval 1s --health-timeout 1h --health-retries 1 --health-cmd";
-    let args: Vec<_> = flags.split(' ').chain([check, "image", "sleep", "3600"]).collect();
+    let args: Vec<_> =
+        flags.split(' ').chain([check, "image", "httpd", "-f", "-h", "/www"]).collect();
     engine.docker(&args)?;
+    let client = host.run("shop_default", "client", &["sleep", "600"])?;
+    let request = || client.exec(&["sh", "-c", "curl -s -m 2 http://shop_web/; echo exit $?"]);
     has_ready(lab, 1)?;
+    eventually_contains("the backend serves", SOON, "hello from h1", request)?;
     engine.docker(&["pause", "web"])?;
     has_ready(lab, 0)?;
+    // The paused container's kernel would accept the connection, and the request would time out.
+    eventually_contains("the client is refused", SOON, "exit 7\n", request)?;
     engine.docker(&["unpause", "web"])?;
     has_ready(lab, 1)?;
+    eventually_contains("the backend serves again", SOON, "hello from h1", request)?;
     engine.docker(&["exec", "web", "sh", "-c", ": >/tmp/fail"])?;
     has_ready(lab, 0)
 }
