@@ -14,7 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained).full_tier(),
         Scenario::new("drain::flows_to_a_backend_that_is_gone_end", 2, gone),
         Scenario::new("drain::flows_without_a_counter_are_deleted_too", 1, uncounted),
-        Scenario::new("drain::flows_leave_an_unreachable_backend", 3, out_of_reach),
+        Scenario::new("drain::flows_leave_an_unreachable_backend", 3, out_of_reach).full_tier(),
         Scenario::new("drain::a_flow_older_than_the_service_is_served", 1, early),
         Scenario::new("drain::flows_through_a_published_port_are_drained", 3, drained_outside),
         Scenario::new("drain::a_flow_older_than_the_published_port_is_served", 2, early_outside),

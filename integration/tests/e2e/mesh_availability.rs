@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs(Feature::SERVICES),
         Scenario::new("mesh::a_dead_node_costs_requests_until_it_is_noticed", 3, a_dead_node)
+            .full_tier()
             .needs(Feature::SERVICES),
         Scenario::new("mesh::a_backend_ends_while_its_agent_is_dead", 3, a_backend_without_agent)
             .needs(Feature::SERVICES),

@@ -10,6 +10,7 @@ use integration::{
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("servers::by_virtual_address_they_see_their_clients", 2, by_virtual_address)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }
