@@ -123,9 +123,10 @@ fn while_connecting(
     })
 }
 
+/// The client runs on the last host. With a second host, the events include a partition.
 pub(super) fn survival(lab: &Lab) -> Result<()> {
     let records: String = (1..=30).map(|n| format!("n{n}.pool.test A 198.19.1.{n}\n")).collect();
-    let (site, host) = (Site::start(lab, &records)?, lab.host(2));
+    let (site, host) = (Site::start(lab, &records)?, lab.host(lab.hosts().len()));
     site.overlayd("network create app")?;
     // With 256 ports each, 16 addresses reach the bound.
     site.allow("client", "api.test:80 *.pool.test:1-256 198.19.0.1")?;
@@ -163,19 +164,9 @@ pub(super) fn survival(lab: &Lab) -> Result<()> {
     host.start_agent(&[])?;
     check("restarting both")?;
 
-    lab.all_alive()?;
-    lab.cut(&[1], &[2])?;
-    eventually("the other host is unreachable", SOON, || {
-        let nodes = host.list(&["node", "ls"])?;
-        ensure!(
-            nodes.iter().any(|node| node["state"] != "alive" && node["state"] != "suspect"),
-            "{nodes:?}"
-        );
-        Ok(())
-    })?;
-    check("a partition")?;
-    lab.heal()?;
-    lab.all_alive()?;
+    if lab.hosts().len() > 1 {
+        while_partitioned(lab, || check("a partition"))?;
+    }
 
     site.overlayd("policy isolate app")?;
     site.settle()?;
@@ -186,6 +177,23 @@ pub(super) fn survival(lab: &Lab) -> Result<()> {
 
     fetch(&client, "api.test").context("a lookup admits an evicted address again")?;
     site.no_query_leaked()
+}
+
+/// Runs `check` while the second host regards the first as unreachable.
+fn while_partitioned(lab: &Lab, check: impl FnOnce() -> Result<()>) -> Result<()> {
+    lab.all_alive()?;
+    lab.cut(&[1], &[2])?;
+    eventually("the other host is unreachable", SOON, || {
+        let nodes = lab.host(2).list(&["node", "ls"])?;
+        ensure!(
+            nodes.iter().any(|node| node["state"] != "alive" && node["state"] != "suspect"),
+            "{nodes:?}"
+        );
+        Ok(())
+    })?;
+    check()?;
+    lab.heal()?;
+    lab.all_alive()
 }
 
 pub(super) fn deleted_tables(lab: &Lab) -> Result<()> {

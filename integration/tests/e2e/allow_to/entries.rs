@@ -77,6 +77,12 @@ fn check_queries(site: &Site, client: &Sandbox) -> Result<()> {
           other.test a.secret.test TXT b.secret.test +tcp secret secret.in-addr.arpa PTR",
     )?;
     client.resolve("free", 4)?;
+    // The extended error tells an unlisted name from a listed one that does not exist.
+    for (name, is_blocked) in [("other.test", true), ("missing.cdn.test", false)] {
+        let answer = client.exec(&["dig", name])?;
+        ensure!(answer.contains("status: NXDOMAIN"), "{answer}");
+        ensure!(answer.contains("EDE: 15 (Blocked)") == is_blocked, "{answer}");
+    }
 
     let ask = |server: &str, timeout, name| {
         client.exec(&["dig", "+short", "+tries=1", timeout, &format!("@{server}"), name])

@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Result, anyhow, ensure};
-use integration::{Internet, Lab, Sandbox, eventually};
+use integration::{Internet, Lab, Sandbox, eventually, is_full_run};
 
 use super::site::{SOON, Site, fetch, idle};
 
@@ -50,9 +50,10 @@ fn start(lab: &Lab) -> Result<(Site<'_>, Sandbox)> {
     Ok((site, client))
 }
 
-/// Makes 1,000 connections, each to a new address. Every round gives all names other addresses.
+/// Connects to a new address with each name. Every round gives all names other addresses.
 fn connect_to_each(internet: &Internet, client: &Sandbox) -> Result<()> {
-    for round in 0..ROUNDS {
+    let rounds = if is_full_run() { ROUNDS } else { 1 };
+    for round in 0..rounds {
         let record = |n| format!("n{n}.pool.test A {}\n", address(round, n));
         internet.publish(&(0..=NAMES + ROUNDS).map(record).collect::<String>())?;
         // The previous round resolved this extra name last, so it leaves the cache last.

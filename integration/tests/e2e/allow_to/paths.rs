@@ -34,7 +34,7 @@ pub(super) fn host_services_and_routes(lab: &Lab) -> Result<()> {
     let office = Internet::serve(lab, &namespace(&vpn))?;
     site.settle()?;
 
-    // The route's gateway is local on the first host, and remote on the second.
+    // The route's gateway is local on the first host, and remote on any other.
     for host in lab.hosts() {
         let local = Internet::serve(lab, host.namespace())?;
         let start = |name, flags| idle(host, "app", &format!("{name}-{}", host.name()), flags);
@@ -107,6 +107,12 @@ pub(super) fn two_networks(lab: &Lab) -> Result<()> {
     fetch(&both, "-4 api.test")?;
     fetch(&free, "other.test")?;
     site.settle()?;
+
+    // An interface that is on none of overlayd's networks is reported.
+    host.expect_problem("allow_to_bypassed", false)?;
+    namespace(&both).sh("ip link add ovt-second up type veth peer name ovt-peer
+         ip address add 198.18.0.1/32 dev ovt-second")?;
+    host.expect_problem("allow_to_bypassed", true)?;
 
     host.kill_agent()?;
     both.exec(&["ip", "route", "add", "203.0.113.0/24", "via", "10.9.0.1"])?;

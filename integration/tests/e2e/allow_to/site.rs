@@ -55,7 +55,7 @@ impl<'a> Site<'a> {
     pub(super) fn denies(&self, client: &Sandbox, servers: &[&str]) -> Result<()> {
         self.internet.take_dialled()?;
         for server in servers {
-            let error = connect(client, server)?.err().map(|error| error.kind());
+            let error = connect_in(&namespace(client), server)?.err().map(|error| error.kind());
             ensure!(error == Some(ErrorKind::ConnectionRefused), "{server}: error {error:?}");
         }
         let dialled = self.internet.take_dialled()?;
@@ -73,7 +73,7 @@ impl<'a> Site<'a> {
             for size in [10, 4000] {
                 udp_socket(client, server)?.send(&vec![b'x'; size])?;
             }
-            connect(client, "203.0.113.254:1").map(drop)?;
+            connect_in(&namespace(client), "203.0.113.254:1").map(drop)?;
         }
         let contacted = self.internet.take_contacted()?;
         for server in servers {
@@ -95,11 +95,11 @@ impl<'a> Site<'a> {
 }
 
 /// Starts a sandbox that only sleeps.
-pub(super) fn idle(host: &Host, network: &str, name: &str, flags: &[&str]) -> Result<Sandbox> {
+pub(crate) fn idle(host: &Host, network: &str, name: &str, flags: &[&str]) -> Result<Sandbox> {
     host.run_with(network, name, flags, &["sleep", "3600"])
 }
 
-pub(super) fn namespace(sandbox: &Sandbox) -> Namespace {
+pub(crate) fn namespace(sandbox: &Sandbox) -> Namespace {
     Namespace::of_process(sandbox.pid())
 }
 
@@ -153,23 +153,23 @@ pub(super) fn udp_socket(client: &Sandbox, server: &str) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-fn connect(client: &Sandbox, server: &str) -> Result<io::Result<TcpStream>> {
-    namespace(client).within(|| Ok(TcpStream::connect_timeout(&server.parse()?, TIMEOUT)))
+pub(crate) fn connect_in(client: &Namespace, server: &str) -> Result<io::Result<TcpStream>> {
+    client.within(|| Ok(TcpStream::connect_timeout(&server.parse()?, TIMEOUT)))
 }
 
 /// Open TCP connections to echo servers.
-pub(super) struct Connections(Vec<(String, TcpStream)>);
+pub(crate) struct Connections(Vec<(String, TcpStream)>);
 
 impl Connections {
-    pub(super) fn open(client: &Sandbox, servers: &[&str]) -> Result<Self> {
+    pub(crate) fn open(client: &Sandbox, servers: &[&str]) -> Result<Self> {
         Self::open_in(&namespace(client), servers)
     }
 
-    pub(super) fn open_in(client: &Namespace, servers: &[&str]) -> Result<Self> {
+    pub(crate) fn open_in(client: &Namespace, servers: &[&str]) -> Result<Self> {
         let mut all = Self(Vec::new());
         for server in servers {
-            let connect = || Ok(TcpStream::connect_timeout(&server.parse()?, TIMEOUT)?);
-            let stream = client.within(connect).context(format!("cannot connect to {server}"))?;
+            let stream =
+                connect_in(client, server)?.context(format!("cannot connect to {server}"))?;
             stream.set_read_timeout(Some(TIMEOUT))?;
             all.0.push((server.to_string(), stream));
         }
@@ -177,17 +177,21 @@ impl Connections {
     }
 
     /// Makes several round trips, so that a connection can enter the fast path.
-    pub(super) fn survive(&self, event: &str) -> Result<()> {
+    pub(crate) fn survive(&self, event: &str) -> Result<()> {
         self.0.iter().try_for_each(|(server, stream)| {
-            let result = (0..4).try_for_each(|_| round_trip(stream, "ping"));
+            let result = (0..4).try_for_each(|_| round_trip(stream));
             result.with_context(|| format!("the connection to {server} broke after {event}"))
         })
     }
 
     /// Checks that the next data reaches no server, and that each connection is reset.
     pub(super) fn are_cut(self, site: &Site) -> Result<()> {
-        for (server, stream) in &self.0 {
-            let error = round_trip(stream, "after the cut").err().map(|error| error.kind());
+        // A reset takes seconds of retransmissions, so all connections send before any reads.
+        let send = |mut stream: &TcpStream| stream.write_all(b"after the cut");
+        let sent: Vec<_> = self.0.iter().map(|(_, stream)| send(stream)).collect();
+        for ((server, mut stream), sent) in self.0.into_iter().zip(sent) {
+            let reply = sent.and_then(|()| stream.read_exact(&mut [0]));
+            let error = reply.err().map(|error| error.kind());
             ensure!(error == Some(ErrorKind::ConnectionReset), "{server}: error {error:?}");
         }
         let requests = site.internet.requests();
@@ -196,7 +200,7 @@ impl Connections {
     }
 }
 
-fn round_trip(mut stream: &TcpStream, text: &str) -> io::Result<()> {
-    stream.write_all(text.as_bytes())?;
-    stream.read_exact(&mut vec![0; text.len()])
+fn round_trip(mut stream: &TcpStream) -> io::Result<()> {
+    stream.write_all(b"ping")?;
+    stream.read_exact(&mut [0; 4])
 }

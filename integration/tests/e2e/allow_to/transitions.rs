@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use integration::{Lab, Namespace};
+use integration::{Lab, Namespace, is_full_run};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use super::site::{Site, TIMEOUT, idle, namespace, reaches};
@@ -66,13 +66,16 @@ pub(super) fn no_leak(lab: &Lab) -> Result<()> {
 pub(super) fn server_first(lab: &Lab) -> Result<()> {
     let site = Site::start(lab, "")?;
     let mut leaks = Vec::new();
-    for (network, options, flags) in [
-        ("plain", "", &[][..]),
-        ("published", "", &["-p", "8080:80"]),
+    let networks = [
+        ("both", "--egress h2", &["-p", "8081:80"][..]),
         ("egress", "--egress h2", &[]),
-        ("both", "--egress h2", &["-p", "8081:80"]),
+        ("plain", "", &[]),
+        ("published", "", &["-p", "8080:80"]),
         ("routed", "--route 198.19.9.0/24=vpn", &[]),
-    ] {
+    ];
+    // In the default tier, `any_ports` covers the networks without an egress host.
+    let count = if is_full_run() { networks.len() } else { 1 };
+    for (network, options, flags) in networks.into_iter().take(count) {
         site.overlayd(&format!("network create {network} {options}"))?;
         let client = idle(lab.host(1), network, "client", flags)?;
         let vpn =
