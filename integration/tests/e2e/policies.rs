@@ -1,5 +1,7 @@
 //! Network policies, enforced on every host.
 
+mod packets;
+
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -10,14 +12,14 @@ use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
-    let core = Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may);
-    let others = [
+    let scenarios = [
+        Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may),
+        Scenario::new("policies::apply_to_every_kind_of_packet", 2, packets::every_kind),
         Scenario::new("policies::a_file_says_who_may_connect", 2, a_file_says),
         Scenario::new("policies::learned_policies_isolate_a_network_without_an_outage", 2, learnt),
         Scenario::new("policies::apply_to_docker_containers", 2, containers).needs(&docker),
     ];
-    let others = others.into_iter().flat_map(Scenario::on_both_paths_if_full);
-    others.chain(core.on_both_paths()).collect()
+    scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).collect()
 }
 
 const SOON: Duration = Duration::from_secs(10);
@@ -120,6 +122,7 @@ services:
   db:
     networks: [back]
     x-overlayd: {allow_from: [web]}
+    ports: ['127.0.0.1:8081:80']
 networks:
   back:
     enable_ipv6: true
@@ -157,8 +160,19 @@ fn a_file_says(lab: &Lab) -> Result<()> {
             lab.host(1).exec(&["curl", "-sSf", "-m", "3", &published])?;
             lab.host(2).exec(&["curl", "-sSf", "-m", "3", &published])
         })?;
+        // A port on loopback opens its target only to the hosts' programs.
+        eventually("the loopback port answers", SOON, || {
+            host.exec(&["curl", "-sSf", "-m", "3", "http://127.0.0.1:8081/"])
+        })?;
     }
+    refused(&other, "db")?;
     h2.overlayd(&["policy", "ls"])?.prints(&["service shop_db", "(none)"])?;
+
+    // A removed service's containers lose the access that was granted to its name.
+    h1.overlayd(&["service", "rm", "shop_web"])?.ok()?;
+    refused(&web, "db")?;
+    h1.overlayd(&["apply", "-f", &file])?.ok()?;
+    reaches(&web, "db")?;
 
     let open = write(h1, "open.yaml", &FILE.replace("isolated: true", "isolated: false"))?;
     h1.overlayd(&["apply", "-f", &open])?.prints(&["isolated"])?;
