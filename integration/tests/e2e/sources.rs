@@ -16,7 +16,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("sources::an_edit_cuts_only_the_removed_clients", 1, edit),
         scenario("sources::lists_hold_on_every_host_and_without_the_agent", 2, mesh).full_tier(),
-        scenario("sources::policy_restricts_only_a_containers_own_port", 1, own_port).full_tier(),
+        scenario("sources::policy_restricts_only_a_containers_own_port", 1, own_port),
+        scenario("sources::a_service_and_its_containers_share_their_lists", 1, shared_lists),
         Scenario::new("sources::docker_port_is_never_open", 1, docker)
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
             .full_tier(),
@@ -272,6 +273,74 @@ fn own_port(lab: &Lab) -> Result<()> {
     let table = host.exec(&["nft", "list", "table", "inet", "overlayd"])?;
     ensure!(!table.contains("mesh_acl"), "{table}");
     Ok(())
+}
+
+const SHARED: &str = "
+name: shop
+networks: {net: {}}
+services:
+  admin:
+    networks: [net]
+    x-overlayd: {sources: [OUTSIDE]}
+    ports:
+      - '7000:7'
+      - {target: 8, published: 7001, x-overlayd: {sources: [ROUTER]}}
+      - {target: 7, published: 7003, mode: host}
+      - {target: 7, published: 7004, x-overlayd: {source_ip: snat}}
+      - '7005-7006:6-7'
+  web: {networks: [net], ports: ['7002:7']}
+";
+
+/// The backend of `admin` publishes its ports 7, 8 and 9 itself, as 7107, 7108 and 7109. That of
+/// `web` publishes 7117.
+fn shared_lists(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (host, outside, router) = (lab.host(1), lab.outside(), lab.router());
+    let overlayd = |line: &str| {
+        host.overlayd(&Vec::from_iter(line.split(' ')))?.ok()?;
+        lab.converged()
+    };
+    let serve = |name, flags: &str| {
+        let flags = Vec::from_iter(flags.split(' '));
+        host.run_with("shop_net", name, &flags, &echo(name, &["7", "8", "9"]))
+    };
+    let admits_only = |port, listed, other| {
+        Client::external(lab, listed, host, port)?.connects()?;
+        Client::external(lab, other, host, port)?.is_denied(host, "tcp")
+    };
+    let file = SHARED.replace("OUTSIDE", outside).replace("ROUTER", router);
+    host.apply(&file)?;
+    let _admin = serve("admin1", "--service shop_admin -p 7107:7 -p 7108:8 -p 7109:9")?;
+    let _web = serve("web1", "--service shop_web -p 7117:7")?;
+    admits_only(7001, router, outside).context("a port's list replaces its service's")?;
+    for port in [7003, 7004, 7006] {
+        admits_only(port, outside, router)?;
+    }
+    admits_only(7107, outside, router)?;
+    admits_only(7108, router, outside).context("the list for the same target port")?;
+    admits_only(7109, outside, router).context("a port that the service lacks")?;
+
+    Client::external(lab, router, host, 7002)?.connects()?;
+    overlayd(&format!("policy sources web1 {outside} --network shop_net"))?;
+    admits_only(7002, outside, router).context("a policy for a backend")?;
+    admits_only(7117, outside, router).context("that backend's own port")?;
+    overlayd(&format!("policy sources admin:7000 {router} --network shop_net"))?;
+    for client in [outside, router] {
+        Client::external(lab, client, host, 7000)?.connects().context("a policy adds to a list")?;
+    }
+
+    let without_entry: Vec<_> = file.lines().filter(|line| !line.contains("7001")).collect();
+    host.apply(&without_entry.join("\n"))?;
+    lab.converged()?;
+    admits_only(7108, router, outside).context("after deleting the entry")?;
+    overlayd("service rm shop_admin")?;
+    admits_only(7107, outside, router).context("after removing the service")?;
+
+    host.kill_agent()?;
+    admits_only(7002, outside, router).context("without the agent")?;
+    host.start_agent(&[])?;
+    host.exec(&["nft", "flush ruleset"])?;
+    admits_only(7002, outside, router).context("after a ruleset flush")
 }
 
 fn docker(lab: &Lab) -> Result<()> {
