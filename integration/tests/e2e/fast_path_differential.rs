@@ -2,21 +2,19 @@
 //! deliveries and drop counters.
 //!
 //! `OVERLAYD_FAST_PATH_SEED` chooses the frames, and an even seed uses an IPv6 underlay.
-//! `fast_path_differential/cases.py` generates the frames, and `replay.py` sends them.
+//! `fast_path_differential/cases.py` generates the frames, and `replay.py` sends them. The default
+//! tier sends each single defect but fewer random frames, and switches only the first host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Host, Lab, Sandbox, Scenario, eventually};
+use integration::{Host, Lab, Sandbox, Scenario, eventually, is_full_run};
 use serde_json::{Value, json};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![
-        Scenario::new("fast_path_differential::both_paths_deliver_and_drop_alike", 3, compare)
-            .full_tier(),
-    ]
+    vec![Scenario::new("fast_path_differential::both_paths_deliver_and_drop_alike", 3, compare)]
 }
 
 const REPLAY: &str =
@@ -57,7 +55,8 @@ fn compare(lab: &Lab) -> Result<()> {
     }
     // With only host 1 switched, the kernel's VXLAN device has to accept what the programs
     // encapsulate.
-    for (host, local, remote) in [(h1, 5, 3), (h2, 4, 4)] {
+    let switched = if is_full_run() { 2 } else { 1 };
+    for (host, local, remote) in [(h1, 5, 3), (h2, 4, 4)].into_iter().take(switched) {
         host.stop_agent()?;
         host.configure("fast_path", Some("on"))?;
         host.start_agent(&[])?;
@@ -130,6 +129,7 @@ fn describe(
     underlay: u8,
 ) -> Result<Value> {
     let mut layout = json!({ "seed": seed, "underlay": underlay, "hosts": {}, "endpoints": {} });
+    layout["rounds"] = json!(if is_full_run() { 50 } else { 5 });
     for host in lab.hosts() {
         layout["hosts"][host.name()] = json!({
             "namespace": host.namespace().path(),

@@ -76,9 +76,10 @@ class Generator:
         self.cases.append(case)
         return case
 
-    def generate(self) -> list[Case]:
+    def generate(self, rounds: int) -> list[Case]:
+        """Each round adds two valid frames for each route, and five with two random mutations."""
         pick = self.random.choice
-        for route in ROUTES * 100:
+        for route in ROUTES * 2 * rounds:
             frame = self.plain(route).inner
             frame.tcp_flags, frame.ttl = pick([0x02, 0x10, 0x12, 0x18, 0x11, 0x04]), pick([1, 64, 255])
             frame.fragment = pick([0, 0x4000]) if frame.version == 4 else None
@@ -108,7 +109,7 @@ class Generator:
                 count = len(list(self.mutations(self.plain(route, version=version))))
                 for index, protocol in product(range(count), [TCP, UDP]):
                     self.mutate(self.plain(route, protocol, version), index)
-        for route in ROUTES * 250:
+        for route in ROUTES * 5 * rounds:
             self.mutate(self.mutate(self.plain(route)))
         return list(self.cases)
 

@@ -185,8 +185,8 @@ class Replay:
             found[f"TCP segments accepted by {name}"] = int(tcp["InSegs"]) - int(tcp["InErrs"])
         return found
 
-    def run(self) -> dict:
-        cases = self.generator.generate()
+    def run(self, rounds: int) -> dict:
+        cases = self.generator.generate(rounds)
         self.flush()
         before = self.counters()
         for start in range(0, len(cases), BATCH):
@@ -214,4 +214,5 @@ class Replay:
 if __name__ == "__main__":
     # On one processor the kernel's queues keep a marker behind the frames that were sent before it.
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
-    print(json.dumps(Replay(json.loads(sys.argv[1])).run()))
+    layout = json.loads(sys.argv[1])
+    print(json.dumps(Replay(layout).run(layout["rounds"])))
