@@ -17,9 +17,9 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario};
 
-use self::connections::{Client, Target};
-use self::model::Model;
-use self::plan::{Plan, Step};
+use self::connections::{Client, Link, Target};
+use self::model::{Binding, Model};
+use self::plan::{Action, Feature, Plan, Step};
 use self::site::Site;
 use self::traffic::{Flow, Probe};
 use crate::dice::Dice;
@@ -35,9 +35,15 @@ const SEEDS: &[(u64, Test)] = seeds!(
     1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25
     26 27 28 29 30 31 32 33 34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50
 );
-/// Together, these have every feature and every kind of step. Seed 40 has a loopback port with an
-/// isolated backend on another host, and moves a service beside ports with an `interface`.
-const DEFAULT_SEEDS: [u64; 4] = [12, 16, 25, 40];
+/// The seed of the default tier. It has every kind of list, and both data paths.
+const DEFAULT_SEED: u64 = 25;
+/// What that seed lacks. The default scenarios of `policies`, `ports` and `allow_to` have these.
+const COVERED_ELSEWHERE: [Feature; 4] = [
+    Feature::Isolated,
+    Feature::Port(Binding::Interface(Link::Side)),
+    Feature::Step(Action::Edit),
+    Feature::Step(Action::KillKeeper),
+];
 const SEED_VARIABLE: &str = "OVERLAYD_PAIRS_SEED";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -48,7 +54,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let seeds = SEEDS.iter().map(|(seed, test)| {
         let scenario =
             Scenario::new(&format!("feature_pairs::seed_{seed:02}"), model::HOSTS, *test);
-        if DEFAULT_SEEDS.contains(seed) { scenario } else { scenario.full_tier() }
+        if *seed == DEFAULT_SEED { scenario } else { scenario.full_tier() }
     });
     seeds.chain([Scenario::new("feature_pairs::the_seeds_cover_every_pair", 0, coverage)]).collect()
 }
@@ -57,8 +63,8 @@ fn coverage(_: &Lab) -> Result<()> {
     let covered = SEEDS.iter().flat_map(|(seed, _)| Plan::new(*seed).pairs()).collect();
     let missing: Vec<_> = plan::all_pairs().difference(&covered).copied().collect();
     ensure!(missing.is_empty(), "no seed has {missing:?}");
-    let by_default = DEFAULT_SEEDS.into_iter().flat_map(|seed| Plan::new(seed).pairs());
-    let by_default: BTreeSet<_> = by_default.flat_map(<[_; 2]>::from).collect();
+    let by_default = Plan::new(DEFAULT_SEED).pairs().into_iter().flat_map(<[_; 2]>::from);
+    let by_default: BTreeSet<_> = by_default.chain(COVERED_ELSEWHERE).collect();
     let all: BTreeSet<_> = covered.into_iter().flat_map(<[_; 2]>::from).collect();
     ensure!(by_default == all, "the default tier lacks {:?}", &all - &by_default);
     Ok(())
