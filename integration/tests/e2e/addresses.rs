@@ -8,10 +8,12 @@ use integration::{Feature, Host, Lab, Scenario, binary, eventually};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("addresses::a_small_network_is_filled_from_three_hosts", 3, small_network),
-        Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site),
+        Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site)
+            .full_tier(),
         Scenario::new("addresses::init_avoids_a_route_that_covers_the_pool", 1, covered_pool),
-        Scenario::new("addresses::a_manager_changes_the_pool", 2, changed_pool),
+        Scenario::new("addresses::a_manager_changes_the_pool", 2, changed_pool).full_tier(),
         Scenario::new("addresses::one_apply_uses_the_ranges_of_all_managers", 3, large_batch)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }

@@ -13,9 +13,11 @@ use crate::restored::{has_problem, problem};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("backup::one_host_is_restored", 2, one_host),
-        Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster),
-        Scenario::new("backup::a_backup_from_before_the_first_join", 2, before_joins),
-        Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
+        Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster)
+            .full_tier(),
+        Scenario::new("backup::a_backup_from_before_the_first_join", 2, before_joins).full_tier(),
+        Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged)
+            .full_tier(),
         Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running)
             .full_tier(),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)

@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::SERVICES, &[Feature::Docker]].concat();
     vec![
         Scenario::new("boot_alone::a_stack_serves_before_and_after_its_peer_returns", 2, stack)
+            .full_tier()
             .needs(&docker),
         Scenario::new("boot_alone::an_old_disk_gives_up_taken_addresses", 2, old_disk)
             .full_tier()

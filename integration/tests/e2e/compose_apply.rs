@@ -11,7 +11,11 @@ use crate::stacks::at_once;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("compose_apply::compose_runs_the_applied_file", 2, run).needs(&needs)]
+    vec![
+        Scenario::new("compose_apply::compose_runs_the_applied_file", 2, run)
+            .full_tier()
+            .needs(&needs),
+    ]
 }
 
 /// `first` has an automatic address and starts before the services with static ones.

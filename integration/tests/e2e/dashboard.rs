@@ -9,7 +9,8 @@ use integration::{Browser, Feature, Host, Job, Lab, Scenario, echo, eventually};
 use serde_json::{Value, json};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let scenario = Scenario::new("dashboard::a_browser_shows_the_cluster_safely", 3, dashboard);
+    let scenario =
+        Scenario::new("dashboard::a_browser_shows_the_cluster_safely", 3, dashboard).full_tier();
     vec![scenario.needs(&[Feature::OVERLAY, &[Feature::Browser]].concat())]
 }
 

@@ -9,7 +9,7 @@ use integration::{Finished, Host, Job, Lab, Sandbox, Scenario, binary, eventuall
 use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("debugging_tools::exec_capture_and_bugreport", 2, all)]
+    vec![Scenario::new("debugging_tools::exec_capture_and_bugreport", 2, all).full_tier()]
 }
 
 fn all(lab: &Lab) -> Result<()> {

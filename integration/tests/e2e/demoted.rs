@@ -7,7 +7,7 @@ use integration::{Host, Lab, Scenario, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("demoted::its_endpoints_and_networks_keep_working", 3, goes_on),
+        Scenario::new("demoted::its_endpoints_and_networks_keep_working", 3, goes_on).full_tier(),
         Scenario::new("demoted::one_that_is_cut_off_learns_it_when_it_is_back", 3, learns_it)
             .full_tier(),
     ]

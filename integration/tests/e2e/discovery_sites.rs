@@ -23,10 +23,13 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             1,
             definitions,
         )
+        .full_tier()
         .needs(&traefik),
         Scenario::new("discovery_sites::drained_proxy_finds_its_own_container", 1, own_container)
+            .full_tier()
             .needs(&docker),
         Scenario::new("discovery_sites::apply_and_up_name_the_hidden_labels", 1, notices)
+            .full_tier()
             .needs(&docker),
     ]
 }

@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Traefik]].concat();
     vec![
         Scenario::new("discovery_traefik::one_proxy_serves_the_sites_of_all_hosts", 3, one_proxy)
+            .full_tier()
             .needs(&needs),
         Scenario::new("discovery_traefik::three_proxies_survive_crashes_and_updates", 3, faults)
             .needs(&needs)

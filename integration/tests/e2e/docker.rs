@@ -16,10 +16,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         |name, hosts, test: fn(&Lab) -> Result<()>| Scenario::new(name, hosts, test).needs(&needs);
     vec![
         scenario("docker::containers_of_two_hosts_reach_each_other_by_name", 2, by_name),
-        scenario("docker::addresses_and_networks_as_docker_has_them", 1, as_docker_has_them),
+        scenario("docker::addresses_and_networks_as_docker_has_them", 1, as_docker_has_them)
+            .full_tier(),
         scenario("docker::containers_publish_their_ports_on_their_host", 1, ports),
-        scenario("docker::a_removed_container_is_not_reported_as_failing", 1, removals),
-        scenario("docker::agent_dead_and_back", 2, agent_dead_and_back),
+        scenario("docker::a_removed_container_is_not_reported_as_failing", 1, removals).full_tier(),
+        scenario("docker::agent_dead_and_back", 2, agent_dead_and_back).full_tier(),
         scenario("docker::containers_come_back_whoever_was_dead", 1, daemon_restart).full_tier(),
     ]
 }

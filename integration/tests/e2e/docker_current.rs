@@ -11,6 +11,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::CurrentDocker]].concat();
     vec![
         Scenario::new("docker_current::ipv6_only_networks_and_endpoint_options", 2, networks)
+            .full_tier()
             .needs(&needs),
         Scenario::new("docker_current::ports_follow_the_gateway_of_each_family", 1, ports)
             .full_tier()

@@ -14,6 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs(&needs),
         Scenario::new("docker_restarts::sidecars_start_with_their_owner", 1, sidecars)
+            .full_tier()
             .needs(&needs),
     ]
 }

@@ -10,10 +10,11 @@ use crate::physical::in_sync;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("egress::fails_over_and_back_per_family", 3, failover),
+        Scenario::new("egress::fails_over_and_back_per_family", 3, failover).full_tier(),
         Scenario::new("egress::external_services_are_probed_on_their_path", 2, external)
             .needs(Feature::SERVICES),
         Scenario::new("egress::the_last_egress_host_and_the_hub_are_not_retired", 3, retirement)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }

@@ -11,8 +11,9 @@ use crate::errors::hold_port;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let mut scenarios = vec![
-        Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows),
-        Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
+        Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows)
+            .full_tier(),
+        Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel).full_tier(),
         Scenario::new("encrypted::early_probes_are_not_counted_as_drops", 2, early_probes)
             .full_tier(),
         Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators).full_tier(),
@@ -23,7 +24,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs(&[Feature::Root, Feature::Programs, Feature::Guest]),
     ];
     // Encrypted networks never use the fast path.
-    let plain = Scenario::new("encrypted::unencrypted_behind_one_to_one_nat", 3, public_address);
+    let plain = Scenario::new("encrypted::unencrypted_behind_one_to_one_nat", 3, public_address)
+        .full_tier();
     scenarios.extend(plain.on_both_paths_if_full());
     scenarios
 }

@@ -18,7 +18,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("errors::not_in_a_cluster", 1, not_in_a_cluster),
         Scenario::new("errors::the_data_dir_is_not_writable", 1, data_dir_not_writable),
         Scenario::new("errors::the_gossip_port_is_taken", 1, gossip_port_taken),
-        Scenario::new("errors::the_vxlan_port_is_taken", 1, vxlan_port_taken),
+        Scenario::new("errors::the_vxlan_port_is_taken", 1, vxlan_port_taken).full_tier(),
         Scenario::new("errors::a_second_agent_on_the_same_directories", 1, a_second_agent),
         Scenario::new("errors::a_misspelt_configuration", 1, a_misspelt_configuration),
         Scenario::new("errors::a_misspelt_command_is_a_usage_error", 1, usage_errors),

@@ -8,7 +8,7 @@ use integration::{Host, Lab, Scenario, eventually, eventually_contains};
 use serde_json::Value;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("events::history_is_merged_and_survives_a_crash", 3, history)]
+    vec![Scenario::new("events::history_is_merged_and_survives_a_crash", 3, history).full_tier()]
 }
 
 fn history(lab: &Lab) -> Result<()> {

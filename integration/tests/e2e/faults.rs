@@ -28,9 +28,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "faults::with_both_managers_stopped_the_third_host_goes_on",
             3,
             managers_stopped,
-        ),
+        )
+        .full_tier(),
         Scenario::new("faults::a_deleted_bridge_is_found_and_repaired", 2, damage_is_repaired),
-        Scenario::new("faults::a_host_with_a_full_disk_follows_its_cluster", 2, full_disk),
+        Scenario::new("faults::a_host_with_a_full_disk_follows_its_cluster", 2, full_disk)
+            .full_tier(),
         Scenario::new("faults::an_agent_that_hangs_stops_the_watchdog_pings", 1, hangs),
         Scenario::new("faults::a_keeper_that_dies_is_replaced", 2, |lab| {
             keeper_is_replaced(lab, "KILL", Duration::from_secs(10))

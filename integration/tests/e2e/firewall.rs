@@ -15,14 +15,15 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Firewalls]].concat();
     let scenario = |name, test: fn(&Lab) -> Result<()>| Scenario::new(name, 1, test).needs(&needs);
     vec![
-        scenario("firewall::dockers_place_in_iptables_nft", |lab| dockers_place(lab, "nft")),
+        scenario("firewall::dockers_place_in_iptables_nft", |lab| dockers_place(lab, "nft"))
+            .full_tier(),
         scenario("firewall::dockers_place_in_iptables_legacy", |lab| dockers_place(lab, "legacy"))
             .full_tier(),
         scenario("firewall::the_first_packet_of_a_network_passes", first_packet),
         scenario("firewall::docker_itself", docker_itself),
         scenario("firewall::firewalld_itself", firewalld_itself).full_tier(),
-        scenario("firewall::ufw_itself", ufw_itself),
-        scenario("firewall::a_chain_without_a_place_is_named_and_left", named_and_left),
+        scenario("firewall::ufw_itself", ufw_itself).full_tier(),
+        scenario("firewall::a_chain_without_a_place_is_named_and_left", named_and_left).full_tier(),
         scenario("firewall::the_operators_own_table_is_honoured", operators_own_table),
     ]
 }

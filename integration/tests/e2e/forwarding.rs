@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("forwarding::the_restriction_outlasts_a_short_lived_network", 1, short_lived),
         Scenario::new("forwarding::a_router_stays_a_router", 1, router),
         Scenario::new("forwarding::docker_started_later_sets_its_drop_policy", 1, docker_later)
+            .full_tier()
             .needs(&firewalls),
     ]
 }

@@ -15,11 +15,15 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "host_changes::member_works_locally_until_its_address_exists",
             2,
             late_member,
-        ),
-        Scenario::new("host_changes::new_host_waits_for_its_interface", 2, late_new_hosts),
-        Scenario::new("host_changes::renamed_host_keeps_its_parent_interface", 1, renamed),
+        )
+        .full_tier(),
+        Scenario::new("host_changes::new_host_waits_for_its_interface", 2, late_new_hosts)
+            .full_tier(),
+        Scenario::new("host_changes::renamed_host_keeps_its_parent_interface", 1, renamed)
+            .full_tier(),
         Scenario::new("host_changes::flushed_routes_and_reset_sysctls_are_repaired", 1, flushed),
-        Scenario::new("host_changes::neighbour_limits_are_raised_and_never_lowered", 1, neighbours),
+        Scenario::new("host_changes::neighbour_limits_are_raised_and_never_lowered", 1, neighbours)
+            .full_tier(),
     ]
 }
 

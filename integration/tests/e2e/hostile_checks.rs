@@ -13,6 +13,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("hostile_checks::no_host_runs_the_command_of_a_check", 3, no_host_runs_it),
         Scenario::new("hostile_checks::a_check_is_confined_as_its_container", 1, confined)
+            .full_tier()
             .needs(&docker),
     ]
 }

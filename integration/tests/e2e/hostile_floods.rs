@@ -9,11 +9,14 @@ use integration::{Host, Lab, Scenario, binary};
 use crate::ports::stack;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new(
-        "hostile_floods::secrets_stay_private_and_a_worker_has_a_port_quota",
-        3,
-        typed,
-    )]
+    vec![
+        Scenario::new(
+            "hostile_floods::secrets_stay_private_and_a_worker_has_a_port_quota",
+            3,
+            typed,
+        )
+        .full_tier(),
+    ]
 }
 
 fn typed(lab: &Lab) -> Result<()> {

@@ -6,11 +6,14 @@ use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new(
-        "hostile_managers::a_node_admitted_by_a_removed_manager_is_rejected",
-        3,
-        lets_in_after_its_removal,
-    )]
+    vec![
+        Scenario::new(
+            "hostile_managers::a_node_admitted_by_a_removed_manager_is_rejected",
+            3,
+            lets_in_after_its_removal,
+        )
+        .full_tier(),
+    ]
 }
 
 fn lets_in_after_its_removal(lab: &Lab) -> Result<()> {

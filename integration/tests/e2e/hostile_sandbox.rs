@@ -12,7 +12,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "hostile_sandbox::many_objects_in_it_do_not_affect_others",
             1,
             a_crowd_costs_nobody,
-        ),
+        )
+        .full_tier(),
         Scenario::new("hostile_sandbox::an_odd_file_is_no_namespace", 1, an_odd_file),
     ]
 }

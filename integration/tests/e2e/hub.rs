@@ -29,7 +29,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let with = |features: &[Feature]| [Feature::SERVICES, features].concat();
     vec![
         scenario("hub::one_setting_connects_hosts_behind_nat", 3, one_setting),
-        scenario("hub::a_second_hub_takes_over", 4, takeover::in_userspace),
+        scenario("hub::a_second_hub_takes_over", 4, takeover::in_userspace).full_tier(),
         Scenario::new(takeover::WITH_KERNEL, 4, takeover::with_kernel)
             .needs(&with(&[Feature::Wireguard]))
             .full_tier(),
@@ -44,7 +44,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("hub::relaying_survives_faults", 3, faults).full_tier(),
         scenario("hub::a_new_keeper_on_the_hub_initiates", 3, recovery::new_keeper_on_the_hub)
             .full_tier(),
-        scenario("hub::a_new_keeper_initiates_through_nat", 2, recovery::new_keeper_without_a_hub),
+        scenario("hub::a_new_keeper_initiates_through_nat", 2, recovery::new_keeper_without_a_hub)
+            .full_tier(),
         scenario("hub::link_survives_an_earlier_clock", 2, recovery::clock_with_a_hub)
             .needs_fake_clock()
             .full_tier(),

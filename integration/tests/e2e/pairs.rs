@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use integration::{Host, Lab, Scenario, eventually, eventually_empty};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("pairs::a_port_closed_between_two_hosts_is_told", 3, closed)]
+    vec![Scenario::new("pairs::a_port_closed_between_two_hosts_is_told", 3, closed).full_tier()]
 }
 
 fn closed(lab: &Lab) -> Result<()> {

@@ -20,7 +20,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "partition::apply_resolves_a_service_changed_on_both_sides",
             3,
             one_service_on_both_sides,
-        ),
+        )
+        .full_tier(),
         Scenario::new(
             "partition::two_hosts_cut_apart_for_long_find_each_other",
             2,

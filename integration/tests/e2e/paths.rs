@@ -29,11 +29,14 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         }),
         scenario("paths::a_mixed_cluster_uses_both_ports", 3, |lab| {
             mixed::both_ports(with_wireguard(lab, "userspace")?)
-        }),
-        scenario("paths::a_failover_to_a_public_link_is_encrypted", 2, failover),
+        })
+        .full_tier(),
+        scenario("paths::a_failover_to_a_public_link_is_encrypted", 2, failover).full_tier(),
         scenario("paths::vxlan_stays_off_the_public_link", 2, private_link_only),
-        scenario("paths::the_first_public_member_breaks_no_connection", 3, first_public_member),
-        scenario("paths::a_host_behind_nat_sends_no_vxlan_to_a_trusted_range", 2, behind_nat),
+        scenario("paths::the_first_public_member_breaks_no_connection", 3, first_public_member)
+            .full_tier(),
+        scenario("paths::a_host_behind_nat_sends_no_vxlan_to_a_trusted_range", 2, behind_nat)
+            .full_tier(),
         scenario("paths::raising_the_level_encrypts_public_paths", 2, upgrade::encrypts)
             .needs_release(Release::Previous),
         scenario("paths::raising_the_level_can_keep_a_range_plain", 2, upgrade::keeps_plain)

@@ -11,7 +11,7 @@ use crate::dead_hosts::stands;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("replicated::etcd_goes_on_when_a_host_dies", 3, etcd).full_tier(),
-        Scenario::new("replicated::postgresql_goes_on_when_a_host_dies", 3, postgresql),
+        Scenario::new("replicated::postgresql_goes_on_when_a_host_dies", 3, postgresql).full_tier(),
         Scenario::new("replicated::redis_goes_on_when_a_host_dies", 3, redis).full_tier(),
     ]
 }

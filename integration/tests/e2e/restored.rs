@@ -12,13 +12,16 @@ use crate::faults::no_address_twice;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("restored::an_old_disk_after_a_boot", 3, |lab| old_disk(lab, true)),
+        Scenario::new("restored::an_old_disk_after_a_boot", 3, |lab| old_disk(lab, true))
+            .full_tier(),
         Scenario::new("restored::an_old_disk_without_a_boot", 3, |lab| old_disk(lab, false))
             .full_tier(),
-        Scenario::new("restored::the_only_peer_is_permanently_gone", 2, other_of_two_is_gone),
-        Scenario::new("restored::one_of_two_is_back_after_a_power_cut", 2, one_is_back),
+        Scenario::new("restored::the_only_peer_is_permanently_gone", 2, other_of_two_is_gone)
+            .full_tier(),
+        Scenario::new("restored::one_of_two_is_back_after_a_power_cut", 2, one_is_back).full_tier(),
         Scenario::new("restored::all_hosts_booted_at_once", 3, all_booted),
         Scenario::new("restored::a_boot_with_the_clock_set_back", 2, clock_set_back)
+            .full_tier()
             .needs_fake_clock(),
         Scenario::new("restored::a_copy_that_runs_beside_the_original", 4, copy_beside_original)
             .full_tier(),

@@ -16,8 +16,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             1,
             a_command_that_does_not_exist,
         ),
-        Scenario::new("run_errors::a_network_that_is_full", 2, a_network_that_is_full),
-        Scenario::new("run_errors::the_agent_dies_meanwhile", 1, the_agent_dies_meanwhile),
+        Scenario::new("run_errors::a_network_that_is_full", 2, a_network_that_is_full).full_tier(),
+        Scenario::new("run_errors::the_agent_dies_meanwhile", 1, the_agent_dies_meanwhile)
+            .full_tier(),
     ]
 }
 

@@ -20,7 +20,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "sandboxes::an_endpoint_whose_command_ended_while_the_agent_was_dead_goes",
             2,
             ended_meanwhile,
-        ),
+        )
+        .full_tier(),
         Scenario::new(
             "sandboxes::a_namespace_is_attached_and_detached",
             2,

@@ -10,6 +10,7 @@ use crate::names::SERVER;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("several_links::each_peer_is_reached_over_the_best_link", 3, best)
+            .full_tier()
             .needs(Feature::OVERLAY),
     ]
 }

@@ -11,7 +11,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("starved::wait_covers_new_records_and_an_unfinished_pass", 2, wait),
+        Scenario::new("starved::wait_covers_new_records_and_an_unfinished_pass", 2, wait)
+            .full_tier(),
         Scenario::new("starved::an_observer_keeps_its_healthy_peers", 6, observer).full_tier(),
     ]
 }

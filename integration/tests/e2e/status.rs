@@ -9,7 +9,7 @@ use integration::{Host, Lab, Scenario, eventually, eventually_contains};
 use serde_json::json;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("status::a_manager_shows_the_outages_of_all_hosts", 3, outages)]
+    vec![Scenario::new("status::a_manager_shows_the_outages_of_all_hosts", 3, outages).full_tier()]
 }
 
 const SOON: Duration = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use integration::{Host, Lab, Namespace, Scenario, echo, eventually};
 use serde_json::Value;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("why::each_fault_is_blamed_on_its_stage", 3, faults)]
+    vec![Scenario::new("why::each_fault_is_blamed_on_its_stage", 3, faults).full_tier()]
 }
 
 const FILE: &str = "\
