@@ -137,7 +137,7 @@ stage "packages for the build" install_missing
 trap wait EXIT
 stage "packages for the tests" programs &
 installing=$!
-stage "previous release" integration/released.sh
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "previous release" integration/released.sh; fi
 stage "build" cargo test --locked --workspace --lib --bins --tests --no-run --quiet
 wait "$installing"
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "programs for the recipes" optional integration/recipes.sh; fi

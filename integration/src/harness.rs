@@ -47,10 +47,10 @@ impl Scenario {
         self
     }
 
-    /// Adds a released binary to the required features.
+    /// Adds a released binary to the required features. Only the full tier builds one.
     pub fn needs_release(mut self, release: Release) -> Self {
         self.needs.push(Feature::Released(release));
-        self
+        self.full_tier()
     }
 
     /// This scenario, and a copy named `…_on_the_bridge` whose hosts have the fast path turned off.

@@ -8,7 +8,7 @@ use crate::docker::{TIMEOUT, no_endpoints};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
     let name = "docker_networks::a_network_made_in_docker_is_the_clusters";
-    vec![Scenario::new(name, 2, made_in_docker).needs(&needs)]
+    vec![Scenario::new(name, 2, made_in_docker).full_tier().needs(&needs)]
 }
 
 fn made_in_docker(lab: &Lab) -> Result<()> {
