@@ -12,14 +12,17 @@ use crate::story::typed_code;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("join_errors::wrong_used_up_expired_and_revoked_tokens", 3, bad_tokens),
-        Scenario::new("join_errors::a_token_of_another_cluster", 3, another_clusters_token),
-        Scenario::new("join_errors::an_unreachable_peer", 2, unreachable_peer),
-        Scenario::new("join_errors::a_wrong_address_is_named", 3, wrong_address),
-        Scenario::new("join_errors::routes_and_firewalls_are_named", 2, blocked_path),
-        Scenario::new("join_errors::the_wrong_ip_family_is_named", 2, wrong_family),
-        Scenario::new("join_errors::a_peer_without_a_manager_is_named", 3, no_manager),
-        Scenario::new("join_errors::names_and_interfaces_take_the_clusters_family", 3, dual_stack),
-        Scenario::new("join_errors::an_approval_rejected_timed_out_or_mistyped", 2, no_approval),
+        Scenario::new("join_errors::a_token_of_another_cluster", 3, another_clusters_token)
+            .full_tier(),
+        Scenario::new("join_errors::an_unreachable_peer", 2, unreachable_peer).full_tier(),
+        Scenario::new("join_errors::a_wrong_address_is_named", 3, wrong_address).full_tier(),
+        Scenario::new("join_errors::routes_and_firewalls_are_named", 2, blocked_path).full_tier(),
+        Scenario::new("join_errors::the_wrong_ip_family_is_named", 2, wrong_family).full_tier(),
+        Scenario::new("join_errors::a_peer_without_a_manager_is_named", 3, no_manager).full_tier(),
+        Scenario::new("join_errors::names_and_interfaces_take_the_clusters_family", 3, dual_stack)
+            .full_tier(),
+        Scenario::new("join_errors::an_approval_rejected_timed_out_or_mistyped", 2, no_approval)
+            .full_tier(),
         Scenario::new("join_errors::joining_twice", 3, joining_twice),
     ]
 }

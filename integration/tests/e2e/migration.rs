@@ -30,40 +30,52 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         }),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
             opens_whole(lab, "109a418", Archive::Original)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
             opens_whole(lab, "6f949a0a", Archive::Original)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, |lab| {
             opens_whole(lab, "033f7ad9", Archive::Original)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_d38cd084_opens_whole", 2, |lab| {
             opens_whole(lab, "d38cd084", Archive::Original)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_c01ca53_opens_whole_after_4d9c86c2", 2, |lab| {
             opens_whole(lab, "c01ca53", Archive::Upgraded)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_109a418_opens_whole_after_4d9c86c2", 2, |lab| {
             opens_whole(lab, "109a418", Archive::Upgraded)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_6f949a0a_opens_whole_after_4d9c86c2", 2, |lab| {
             opens_whole(lab, "6f949a0a", Archive::Upgraded)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_033f7ad9_opens_whole_after_4d9c86c2", 2, |lab| {
             opens_whole(lab, "033f7ad9", Archive::Upgraded)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_d38cd084_opens_whole_after_4d9c86c2", 2, |lab| {
             opens_whole(lab, "d38cd084", Archive::Upgraded)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_4d9c86c2_opens_whole", 2, |lab| {
             opens_whole(lab, "4d9c86c2", Archive::Original)?;
             has_shared_state(lab)
         })
         .needs(&with_docker),
         Scenario::new("migration::backup_of_4d9c86c2_is_restored_whole", 2, backup_with_releases)
+            .full_tier()
             .needs(&with_docker),
-        Scenario::new("migration::backup_of_format_1_is_restored_whole", 2, backup_of_a_worker),
+        Scenario::new("migration::backup_of_format_1_is_restored_whole", 2, backup_of_a_worker)
+            .full_tier(),
         Scenario::new("migration::home_directory_of_d38cd084_keeps_its_release", 1, home_directory)
+            .full_tier()
             .needs(&with_docker),
         Scenario::new("migration::a_host_joins_a_cluster_of_level_5", 3, join_at_level_5)
             .full_tier()

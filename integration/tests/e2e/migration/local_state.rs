@@ -19,7 +19,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         Scenario::new("migration::the_previous_release_reads_local_state", 1, rollback)
             .needs_release(Release::Previous),
-        Scenario::new("migration::damaged_local_state_is_never_silent", 1, damaged_local_state),
+        Scenario::new("migration::damaged_local_state_is_never_silent", 1, damaged_local_state)
+            .full_tier(),
     ]
 }
 
