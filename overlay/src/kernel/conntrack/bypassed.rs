@@ -13,12 +13,16 @@ pub(super) const TCP_TIMEOUT_S: u32 = 432_000;
 /// The kernel's default for UDP flows with replies.
 const UDP_TIMEOUT_S: u32 = 120;
 
-/// Tracks each `[client, server]` as an established connection, unless it is tracked already.
+/// Tracks each `[client, server]` as an established connection.
+///
+/// An existing entry is updated. One that a segment has just created has seen no reply, so the
+/// rules would take each further segment for the first of a new connection.
 ///
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects an entry.
 pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
-    send(ns, connections.iter().map(|ends| creation(TCP, *ends)), libc::EEXIST)
+    let messages = connections.iter().map(|ends| Message { flags: CREATE, ..creation(TCP, *ends) });
+    send(ns, messages, libc::EEXIST)
 }
 
 /// Deletes the entry of each `[client, server]`, if it has one.
@@ -84,4 +88,40 @@ fn tuple(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Attribute
         .put(SOURCE_PORT, &source.port().to_be_bytes())
         .put(DESTINATION_PORT, &destination.port().to_be_bytes());
     Attributes::default().nest(TUPLE_IP, &addresses).nest(TUPLE_PROTOCOL, &ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    fn conntrack(arguments: &str) -> String {
+        let output = Command::new("conntrack").args(arguments.split(' ')).output();
+        let output = output.expect("conntrack is installed");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn an_entry_that_one_segment_has_created_becomes_established() {
+        crate::kernel::netns::enter_new().expect("needs root to create a network namespace");
+        let ns = Netns::current().expect("a namespace");
+        let ends = |port| [SocketAddr::from(([10, 0, 0, 1], port)), ([10, 0, 0, 2], 80).into()];
+        conntrack(
+            "-I -s 10.0.0.1 -d 10.0.0.2 -p tcp --sport 1 --dport 80 --state ESTABLISHED -t 99",
+        );
+        conntrack(
+            "-I -s 10.0.0.2 -d 10.0.0.1 -p tcp --sport 80 --dport 2 --state ESTABLISHED -t 99 -m 1",
+        );
+        assert_eq!(conntrack("-L").matches("UNREPLIED").count(), 2);
+
+        track_connections(&ns, &[ends(1), ends(2), ends(3)]).expect("three entries");
+        let entries = conntrack("-L");
+        assert_eq!(entries.matches("ASSURED").count(), 3, "{entries}");
+        assert!(!entries.contains("UNREPLIED"), "{entries}");
+        // The mark says that the server's segment was the first.
+        assert!(conntrack("-L -p tcp --sport 80").contains("mark=1"), "{entries}");
+    }
 }
