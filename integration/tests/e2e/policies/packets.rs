@@ -30,13 +30,14 @@ pub(super) fn every_kind(lab: &Lab) -> Result<()> {
     let mut site = Site::start(lab)?;
     let is_client = |label: &str| !label.starts_with("other");
 
-    allow(lab, "app", "client", "store:90/udp")?;
+    let one_port = allow(lab, "app", "client", "store:90/udp")?;
     site.expect(|label| is_client(label) && label.contains("port 90") && is_routable(label))
         .context("with a policy for one port")?;
     site.only_its_own_host_connects()?;
-    allow(lab, "app", "client", "store")?;
+    let all_ports = allow(lab, "app", "client", "store")?;
     site.expect(|label| is_client(label) && is_routable(label))
-        .context("with a policy for all ports")
+        .context("with a policy for all ports")?;
+    site.connections_outlast_isolation(&[&one_port, &all_ports])
 }
 
 /// Whether a packet is unicast, and has a TTL that each host on its path can decrement.
@@ -93,6 +94,25 @@ impl<'a> Site<'a> {
             ensure!(error == Some(ErrorKind::ConnectionRefused), "{db}: error {error:?}");
         }
         Ok(())
+    }
+
+    /// A connection from `db` continues when its server's isolation ends, and then its own.
+    fn connections_outlast_isolation(&self, policies_for_db: &[&str]) -> Result<()> {
+        let remove = |ids: &[&str]| {
+            self.lab.host(1).overlayd(&[&["policy", "rm"], ids].concat())?.ok()?;
+            self.lab.converged()
+        };
+        let policy = allow(self.lab, "app", "store", "client:80")?;
+        let _near = Internet::serve(self.lab, &namespace(&self.near))?;
+        let _far = Internet::serve(self.lab, &namespace(&self.far))?;
+        self.lab.converged()?;
+        let servers = [echo_ports(&self.near), echo_ports(&self.far)].concat();
+        let servers: Vec<_> = servers.iter().map(String::as_str).collect();
+        let connections = Connections::open(&self.db.sandbox, &servers)?;
+        remove(&[&policy])?;
+        connections.survive("the end of the servers' isolation")?;
+        remove(policies_for_db)?;
+        connections.survive("the end of the client's isolation")
     }
 }
 
