@@ -21,10 +21,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running)
             .full_tier(),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
-            .full_tier()
             .needs_release(Release::Previous),
         Scenario::new("backup::a_manager_is_restored_among_previous_releases", 3, old_peers)
-            .full_tier()
             .needs_release(Release::Previous),
     ]
 }

@@ -17,7 +17,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             lab.use_nic_links()?;
             lifecycle(lab)
         })
-        .full_tier()
         .needs_release(Release::Previous),
         Scenario::new("fast_path::auto_is_postponed_while_endpoints_run", 2, postponement)
             .full_tier(),

@@ -21,11 +21,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let systemd = [Feature::OVERLAY, &[Feature::Systemd]].concat();
     vec![
         Scenario::new("keeper_upgrade::from_the_previous_release_and_back", 2, up_and_back)
-            .full_tier()
             .needs_release(Release::Previous),
         Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed),
         Scenario::new("keeper_upgrade::without_ptrace_the_old_keeper_stays", 1, denied)
-            .full_tier()
             .needs_release(Release::Previous),
         Scenario::new(
             "keeper_upgrade::successor_is_the_main_process_of_the_unit",

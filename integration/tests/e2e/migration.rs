@@ -78,7 +78,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs(&with_docker),
         Scenario::new("migration::a_host_joins_a_cluster_of_level_5", 3, join_at_level_5)
-            .full_tier()
             .needs_release(Release::Previous),
     ];
     scenarios.extend(local_state::scenarios());

@@ -42,8 +42,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("paths::raising_the_level_can_keep_a_range_plain", 2, upgrade::keeps_plain)
             .needs_release(Release::Previous),
         scenario("paths::raising_the_level_connects_a_host_behind_nat", 2, upgrade::crosses_nat)
-            .needs_release(Release::Previous)
-            .full_tier(),
+            .needs_release(Release::Previous),
         Scenario::new(IN_KERNEL[0], 2, |lab| public_hosts(with_wireguard(lab, "kernel")?))
             .needs(&in_kernel),
         Scenario::new(IN_KERNEL[1], 3, |lab| mixed::both_ports(with_wireguard(lab, "kernel")?))

@@ -18,12 +18,10 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
             .needs_release(Release::Previous),
         Scenario::new("upgrade::a_large_cluster_works_with_mixed_versions", 20, large)
-            .full_tier()
             .needs_release(Release::Previous),
         Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, raised)
             .needs_release(Release::Previous),
         Scenario::new("upgrade::a_released_stack_applies_again_unchanged", 1, reapplied)
-            .full_tier()
             .needs(Feature::SERVICES)
             .needs_release(Release::Previous),
         Scenario::new("upgrade::a_new_cluster_starts_at_the_highest_level", 3, new_cluster),

@@ -24,7 +24,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("logs_resume_and_a_broken_host_is_skipped", 2, broken_host).full_tier(),
         scenario("an_update_through_a_jump_host_survives_a_cut_link", 2, cut_link).full_tier(),
         scenario("a_previous_agent_and_deployer_work_with_this_one", 2, previous_release)
-            .full_tier()
             .needs_release(Release::Previous),
     ]
 }

@@ -14,7 +14,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let with_docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("migration::running_endpoints_are_adopted", 2, running_endpoints)
-            .full_tier()
             .needs(&with_docker)
             .needs_release(Release::Previous),
         Scenario::new("migration::the_previous_release_reads_local_state", 1, rollback)

@@ -15,11 +15,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&systemd)
             .needs_release(Release::Previous),
         Scenario::new("package::refused_deb_keeps_the_installed_package", 1, deb)
-            .full_tier()
             .needs(&packages)
             .needs_release(Release::Previous),
         Scenario::new("package::refused_rpm_keeps_the_installed_package", 1, rpm)
-            .full_tier()
             .needs(&packages)
             .needs_release(Release::Previous),
     ]

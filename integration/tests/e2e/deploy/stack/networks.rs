@@ -13,12 +13,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::networks_are_restored_by_both_rollbacks", 1, current_agent).full_tier(),
         scenario("stack::networks_are_restored_through_the_previous_agent", 1, older_agent)
-            .needs_release(Release::Previous)
-            .full_tier(),
+            .needs_release(Release::Previous),
         scenario("stack::a_deployment_encrypts_a_network_in_use", 2, encryption).full_tier(),
         scenario("stack::networks_get_swarms_mtu_without_a_restart", 1, swarms_mtu)
-            .needs_release(Release::Previous)
-            .full_tier(),
+            .needs_release(Release::Previous),
     ]
 }
 

@@ -15,7 +15,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs)
             .full_tier(),
         scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, older_stack)
-            .full_tier()
             .needs_release(Release::Previous),
         scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, |lab| {
             killed_run(lab, None)
@@ -24,7 +23,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::runs_of_the_previous_client_are_undone_too", 2, |lab| {
             killed_run(lab, Some(Release::Previous))
         })
-        .full_tier()
         .needs_release(Release::Previous),
     ]
 }

@@ -105,8 +105,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         named("the_key_chooses_the_socket", 1, stated_sockets).full_tier(),
         named("a_traefik_of_the_previous_release_keeps_its_socket", 1, upgrade)
             .needs(&needs)
-            .needs_release(Release::Previous)
-            .full_tier(),
+            .needs_release(Release::Previous),
         named("readers_find_the_same_as_in_swarm", 2, comparison::readers_agree)
             .needs(&with_swarm)
             .full_tier(),
