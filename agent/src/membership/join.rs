@@ -146,17 +146,23 @@ async fn request_admission(
 
 /// The failure that ends a join once every peer has been tried, or `None` if the join continues.
 ///
-/// An outdated peer ends it even if another address `may_succeed` later. Its cluster needs an
-/// upgrade, and a name's address in the other IP family never responds.
-fn final_failure(peers: &[String], obstacles: &Obstacles, may_succeed: bool) -> Option<Failure> {
-    let message = format!("cannot join through {}", peers.join(", "));
-    let failure = if obstacles.values().any(|obstacle| obstacle.code == ErrorCode::UpgradeRequired)
-    {
-        Failure::conflict(ErrorCode::UpgradeRequired, message)
-    } else if may_succeed {
+/// `retryable` has the positions of the peers with a temporary fault. An outdated peer cannot
+/// succeed even then, because a name's address in the other IP family never responds.
+fn final_failure(peers: &[String], obstacles: &Obstacles, retryable: &[usize]) -> Option<Failure> {
+    let outdated: Vec<_> = obstacles
+        .iter()
+        .filter(|(_, obstacle)| obstacle.code == ErrorCode::UpgradeRequired)
+        .map(|((position, _), _)| *position)
+        .collect();
+    let may_succeed = retryable.iter().any(|position| !outdated.contains(position));
+    if may_succeed {
         return None;
-    } else {
+    }
+    let message = format!("cannot join through {}", peers.join(", "));
+    let failure = if outdated.is_empty() {
         Failure::bad_request(ErrorCode::NoAddress, message)
+    } else {
+        Failure::conflict(ErrorCode::UpgradeRequired, message)
     };
     Some(caused_by(failure, obstacles))
 }
@@ -187,28 +193,31 @@ impl Attempts<'_> {
     async fn repeat(&mut self) -> Result<MemberSetup, Failure> {
         let peers = &self.request.peers;
         loop {
-            let mut may_succeed = false;
+            let mut retryable = Vec::new();
             for (position, peer) in peers.iter().enumerate() {
                 report(self.progress, JoinProgress::Contacting { peer: peer.clone() }).await;
                 let addresses = self.resolve(position).await;
-                may_succeed |= addresses.is_empty();
+                let mut is_retryable = addresses.is_empty();
                 for address in addresses {
                     let obstacle = match self.ask(position, address).await {
                         Ok(entry) => return Ok(entry),
                         Err(JoinFailure::Final(failure)) => return Err(failure),
                         Err(JoinFailure::Unusable(failure)) => failure,
                         Err(JoinFailure::Again(failure)) => {
-                            may_succeed = true;
+                            is_retryable = true;
                             failure
                         }
                     };
                     self.obstacles.insert((position, Some(address)), obstacle);
                 }
+                if is_retryable {
+                    retryable.push(position);
+                }
                 let own = self.obstacles.range((position, None)..(position + 1, None));
                 let error = Vec::from_iter(own.map(|(_, failure)| failure.to_string())).join("; ");
                 report(self.progress, JoinProgress::PeerFailed { peer: peer.clone(), error }).await;
             }
-            if let Some(failure) = final_failure(peers, &self.obstacles, may_succeed) {
+            if let Some(failure) = final_failure(peers, &self.obstacles, &retryable) {
                 return Err(failure);
             }
             sleep(RETRY).await;
@@ -400,15 +409,20 @@ mod tests {
     }
 
     #[test]
-    fn an_outdated_peer_ends_the_join_after_the_other_peers() {
-        let peers = ["down".to_owned(), "old".to_owned()];
-        let [down, old] = [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 7947)));
-        let unreachable = obstacle(down, DialError::Unreachable { address: down, after: RETRY });
-        let mut obstacles = Obstacles::from([((0, Some(down)), unreachable)]);
-        assert_eq!(final_failure(&peers, &obstacles, true), None);
+    fn an_outdated_peer_ends_the_join_only_if_no_other_peer_may_succeed() {
+        let peers = ["old".to_owned(), "current".to_owned()];
+        let [old, current] = [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 7947)));
+        let old_ipv6 = "[2001:db8::1]:7947".parse().expect("an address");
+        let down = |address| obstacle(address, DialError::Unreachable { address, after: RETRY });
+        let mut obstacles = Obstacles::from([
+            ((0, Some(old)), obstacle(old, DialError::PeerOutdated { address: old })),
+            ((0, Some(old_ipv6)), down(old_ipv6)),
+            ((1, Some(current)), down(current)),
+        ]);
+        assert_eq!(final_failure(&peers, &obstacles, &[0, 1]), None);
 
-        obstacles.insert((1, Some(old)), obstacle(old, DialError::PeerOutdated { address: old }));
-        let failure = final_failure(&peers, &obstacles, true).expect("no further attempt");
+        obstacles.remove(&(1, Some(current)));
+        let failure = final_failure(&peers[..1], &obstacles, &[0]).expect("no further attempt");
         assert_eq!(failure.code, ErrorCode::UpgradeRequired);
         assert!(!failure.is_temporary());
         let causes = failure.causes.join("\n");
