@@ -17,7 +17,7 @@ check_upgrade() (
     program=$(readlink -e /usr/lib/netavark/overlayd-netavark) || program=$1
     unset OVERLAYD_HOST
     # Only the agent reads the configuration. The value may have quotes, and a comment after it.
-    socket=$(sed -En "s|^run_dir: *[\"']?([^\"'#]*[^\"'#[:space:]]).*|\1/api.sock|p" \
+    socket=$(sed -En "s|^run_dir[[:space:]]*:[[:space:]]*[\"']?([^\"'#]*[^\"'#[:space:]]).*|\1/api.sock|p" \
         "${OVERLAYD_CONFIG:-/etc/overlayd/config.yaml}" 2>/dev/null) || true
     if [ -S "$socket" ]; then export OVERLAYD_SOCKET="${OVERLAYD_SOCKET:-$socket}"; fi
     # Not every binary has --local.

@@ -106,6 +106,7 @@ mod tests {
         for (line, is_found) in [
             ("#run_dir: DIR", false),
             ("run_dir: DIR", true),
+            ("run_dir :\tDIR", true),
             ("run_dir: DIR  # a comment", true),
             ("run_dir:  'DIR'", true),
             ("run_dir: \"DIR\"\r", true),
