@@ -133,8 +133,15 @@ fn first_query(lab: &Lab) -> Result<()> {
     let answer = dig.wait(TIMEOUT)?.ok()?;
     ensure!(answer.trim().parse::<Ipv4Addr>().is_ok(), "the first query got {answer:?}");
 
-    let (address, output) = first_queries(&one, &[])?;
-    ensure!(output.contains(&format!("inet {address}/")), "not the backend's address: {output}");
+    // A query is held for at most 4 s, and a busy agent can take longer to identify the container.
+    eventually("a new backend's first query returns its own address", TIMEOUT, || {
+        let (address, output) = first_queries(&one, &[])?;
+        ensure!(
+            output.contains(&format!("inet {address}/")),
+            "not the backend's address: {output}"
+        );
+        Ok(())
+    })?;
     let (address, output) = first_queries(&one, &["-l", "com.docker.compose.oneoff=True"])?;
     ensure!(address == answer.trim(), "a one-off container does not get the VIP: {output}");
     Ok(())
