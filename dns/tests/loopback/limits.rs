@@ -1,7 +1,6 @@
 //! Tests of the limits on queries, connections, replies and the cache.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::process::{self, Command};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,6 +9,7 @@ use dns::server::Forwarder;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::NULL;
 use hickory_proto::rr::{RData, Record, RecordType};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
@@ -120,9 +120,8 @@ async fn check_connection_limit(at: SocketAddr, name: &str, limit: usize) {
 #[tokio::test]
 async fn a_connection_above_the_limit_waits_until_one_has_been_idle_for_10_s() {
     // This process holds both ends of each connection, and the usual soft limit is 1,024 files.
-    let pid = process::id().to_string();
-    let raised = Command::new("prlimit").args(["--pid", &pid, "--nofile=4096:"]).status();
-    assert!(raised.unwrap().success());
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let sandbox = serve(&zones(None), Forwarder::new());
     let (host, _domain, _end) = domain::serve(1).await;
     tokio::join!(
