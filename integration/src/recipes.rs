@@ -13,6 +13,15 @@ use crate::lab::Lab;
 use crate::process::Job;
 use crate::servers::Nginx;
 
+/// Reads a page of `docs/guides` at run time, so that editing it rebuilds no test.
+///
+/// # Errors
+/// The page cannot be read.
+pub fn read_guide(name: &str) -> Result<String> {
+    let path = format!("{}/../docs/guides/{name}", env!("CARGO_MANIFEST_DIR"));
+    fs::read_to_string(&path).context(path)
+}
+
 /// The content of a page's first code block in `language`.
 ///
 /// # Errors
@@ -68,8 +77,7 @@ pub fn set_connected(lab: &Lab, host: &Host, is_connected: bool) -> Result<()> {
 /// # Errors
 /// keepalived does not start.
 pub fn float_address(lab: &Lab) -> Result<[Job; 2]> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/float-an-address.md");
-    let page = fs::read_to_string(path).context(path)?;
+    let page = read_guide("float-an-address.md")?;
     let first = code_block(&page, "text")?;
     let second = first
         .replace("192.0.2.2\n", "PEER\n")
