@@ -9,7 +9,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration::recipes::{self, FLOATING, code_block, set_connected};
+use integration::recipes::{self, FLOATING, code_block, read_guide, set_connected};
 use integration::{
     Feature, Finished, Host, HttpClient, HttpLoad, Internet, Job, Lab, Namespace, Scenario,
     eventually, eventually_contains, recipe_program,
@@ -53,8 +53,9 @@ fn keepalived(lab: &Lab) -> Result<()> {
         })
     };
     is_served_by(h1)?;
-    run_step(FLOAT, "address show", |line| sh(lab, h1.namespace(), line))?;
-    run_step(FLOAT, "curl", |line| sh(lab, lab.fabric(), line))?;
+    let guide = read_guide("float-an-address.md")?;
+    run_step(&guide, "address show", |line| sh(lab, h1.namespace(), line))?;
+    run_step(&guide, "curl", |line| sh(lab, lab.fabric(), line))?;
 
     h1.stop_agent()?;
     let checks = || backends.iter().map(|backend| backend.clients().len()).sum::<usize>();
@@ -82,15 +83,16 @@ fn keepalived(lab: &Lab) -> Result<()> {
 
 fn haproxy(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|n| lab.host(n));
-    let (key, at) = code_block(BALANCER, "yaml")?.trim().split_once(": ").context("a setting")?;
+    let guide = read_guide("use-a-load-balancer.md")?;
+    let (key, at) = code_block(&guide, "yaml")?.trim().split_once(": ").context("a setting")?;
     for host in lab.hosts() {
         host.configure(key, Some(&at.replace("192.0.2.1", &host.address())))?;
     }
     let mut backends = recipes::publish(lab)?;
-    let _haproxy = start_haproxy(lab)?;
+    let _haproxy = start_haproxy(lab, &guide)?;
     balancer_sees(lab, ["UP", "UP"])?;
     reports(lab, h1, "ok\n200")?;
-    run_step(BALANCER, "/healthz", |line| sh(lab, lab.fabric(), line))?;
+    run_step(&guide, "/healthz", |line| sh(lab, lab.fabric(), line))?;
     let load = HttpLoad::start(lab.fabric(), &[format!("{}:80", lab.outside()).parse()?], "web");
     let step = |what: &'static str, states| {
         balancer_sees(lab, states).and_then(|()| load.has_lost_nothing()).context(what).map(drop)
@@ -134,8 +136,8 @@ fn haproxy(lab: &Lab) -> Result<()> {
 }
 
 /// Starts HAProxy without retries, which would hide failures.
-fn start_haproxy(lab: &Lab) -> Result<Job> {
-    let config = code_block(BALANCER, "haproxy")?
+fn start_haproxy(lab: &Lab, guide: &str) -> Result<Job> {
+    let config = code_block(guide, "haproxy")?
         .replace("timeout connect 3s", "timeout connect 60s\n timeout check 60s\n retries 0");
     ensure!(config.contains("retries 0"), "the guide's timeout has changed");
     let statistics = "listen statistics\n bind 127.0.0.1:81\n stats uri /\n";
@@ -163,14 +165,15 @@ fn tinyproxy(lab: &Lab) -> Result<()> {
     let internet =
         Internet::start(lab, &names.map(|name| format!("{name} A 203.0.113.1\n")).concat())?;
     lab.form_cluster()?;
-    let stack = code_block(PROXY, "yaml")?;
+    let guide = read_guide("use-a-forward-proxy.md")?;
+    let stack = code_block(&guide, "yaml")?;
     fs::write(h1.home().join("compose.yaml"), stack)?;
     h1.overlayd(&["apply", "-f", "compose.yaml", "-p", "jobs"])?.ok()?;
     lab.converged()?;
     let home = h2.home().display().to_string();
     let config = format!("{home}/tinyproxy.conf");
-    fs::write(&config, code_block(PROXY, "apacheconf")?.replace("/etc/tinyproxy", &home))?;
-    fs::write(h2.home().join("allowed"), code_block(PROXY, "text")?)?;
+    fs::write(&config, code_block(&guide, "apacheconf")?.replace("/etc/tinyproxy", &home))?;
+    fs::write(h2.home().join("allowed"), code_block(&guide, "text")?)?;
     let program = recipe_program("tinyproxy")?.display().to_string();
     let words = [&program, "-d", "-c", &config];
     let mut proxy = h2.run_with("jobs_default", "p1", &["--service", "proxy"], &words)?;
@@ -197,7 +200,7 @@ fn tinyproxy(lab: &Lab) -> Result<()> {
     eventually_contains("the denial is listed", SOON, "203.0.113.2", || {
         h1.overlayd(&["flows", "--denied"])?.ok()
     })?;
-    run_step(PROXY, "overlayd flows", |line| h1.overlayd(&Vec::from_iter(line.split(' ').skip(1))))
+    run_step(&guide, "overlayd flows", |line| h1.overlayd(&Vec::from_iter(line.split(' ').skip(1))))
         .map(drop)
 }
 
@@ -207,7 +210,4 @@ fn sh(lab: &Lab, machine: &Namespace, line: &str) -> Result<Finished> {
     Job::start(command, &lab.directory())?.wait(SOON)
 }
 
-const BALANCER: &str = include_str!("../../../docs/guides/use-a-load-balancer.md");
-const FLOAT: &str = include_str!("../../../docs/guides/float-an-address.md");
-const PROXY: &str = include_str!("../../../docs/guides/use-a-forward-proxy.md");
 const SOON: Duration = Duration::from_secs(40);
