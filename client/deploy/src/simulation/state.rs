@@ -295,9 +295,7 @@ impl State {
                 if container.status(at) != Status::Running || !selects(definition, container) {
                     continue;
                 }
-                let mut rules = definition.weights.iter();
-                let rule = rules.find(|rule| has_labels(container, &rule.backends.labels));
-                let weight = rule.map_or(1, |rule| rule.weight);
+                let weight = weight(definition, container);
                 let health = container.health(at);
                 let is_draining = container.is_draining(at);
                 let is_fit = matches!(health, "healthy" | "unchecked")
@@ -358,6 +356,12 @@ pub(super) fn allows(definition: &ServiceRequest, node: &str) -> bool {
 pub(super) fn selects(definition: &ServiceRequest, container: &Container) -> bool {
     definition.name == container.service()
         && container.spec.networks.iter().any(|name| definition.networks.contains_key(name))
+}
+
+pub(super) fn weight(definition: &ServiceRequest, container: &Container) -> u16 {
+    let mut rules = definition.weights.iter();
+    let rule = rules.find(|rule| has_labels(container, &rule.backends.labels));
+    rule.map_or(1, |rule| rule.weight)
 }
 
 fn has_labels(container: &Container, labels: &BTreeMap<String, String>) -> bool {

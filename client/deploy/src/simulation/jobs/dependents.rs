@@ -6,7 +6,7 @@ use super::{Command, Lab, one_off, with_paused_clock};
 use crate::simulation::execution::{fails, run_unwatched, succeeds};
 use crate::simulation::project::File;
 use crate::simulation::stacks::{replicas, service, swarm, unchecked, web, with};
-use crate::simulation::state::State;
+use crate::simulation::state::{State, selects, weight};
 
 fn awaiting(page: &str) -> Value {
     let mut file = one_off(page);
@@ -59,6 +59,18 @@ fn has_kept_serving(before: &State, after: &State) -> bool {
     })
 }
 
+/// Requires that each record since `before` routes the ports of `web` to its replica in `before`.
+fn assert_always_routed(before: &State, after: &State) {
+    let (_, old) = before.replicas().find(|(_, own)| own.service() == "web").expect("a replica");
+    assert!(after.writes() > before.writes(), "the run has written no record");
+    for records in after.records_since(before) {
+        let definition = &records.services["web"];
+        assert_eq!(definition.ports, before.records().services["web"].ports);
+        assert!(selects(definition, old), "{definition:?}");
+        assert_ne!(weight(definition, old), 0, "{definition:?}");
+    }
+}
+
 #[test]
 fn a_failed_migration_leaves_the_old_version() {
     with_paused_clock(async {
@@ -73,6 +85,7 @@ fn a_failed_migration_leaves_the_old_version() {
             let failed = fails(&first.state, Command::Save, &failing, &["migrate"]).await;
             assert!(!failed.output.contains(&format!("web on {node}: st")), "{}", failed.output);
             assert!(has_kept_serving(&first.state, &failed.state), "{}", failed.output);
+            assert_always_routed(&first.state, &failed.state);
 
             let output =
                 succeeds(&failed.state, Command::Save, &file("two", "long job")).await.output;
