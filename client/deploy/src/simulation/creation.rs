@@ -65,6 +65,9 @@ pub(super) fn create(
         };
     }
     for target in &docker.image_volumes {
+        if spec.binds.contains_key(*target) {
+            continue;
+        }
         let name = anonymous_volume(&id, spec.volumes.len());
         spec.volumes.entry((*target).to_owned()).or_insert(name);
     }

@@ -17,7 +17,7 @@ use super::copies::CopiedFiles;
 /// The only project that has containers, services and networks.
 pub(super) const SHOP: &str = "shop";
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
-const START_TIME: Duration = Duration::from_millis(600);
+pub(super) const START_TIME: Duration = Duration::from_millis(600);
 /// How long a job with a `long` page runs. It exceeds the time that an update needs to stop a replica.
 const LONG_WORK_TIME: Duration = Duration::from_secs(8);
 /// A crashing container runs for the first part of each period, and then waits for its restart.
@@ -75,7 +75,7 @@ pub(super) struct Container {
     pub(super) behaviour: Behaviour,
     /// Its behaviour from its next start on, if that differs.
     pub(super) next_behaviour: Option<Behaviour>,
-    /// Whether Docker's log of its health checks has a success from before a change of behaviour.
+    /// Whether Docker's log of its health checks has a success from an earlier run or behaviour.
     pub(super) was_healthy: bool,
     /// How long it runs, if it finishes or fails.
     pub(super) work_time: Duration,
@@ -126,9 +126,10 @@ impl Container {
             return Status::Created;
         };
         let is_in_backoff = uptime.as_millis() % CRASH_PERIOD.as_millis() >= CRASH_TIME.as_millis();
+        let is_done = self.has_run_for(self.work_time, at);
         match self.behaviour {
-            Behaviour::Finishes if uptime >= self.work_time => Status::Exited(0),
-            Behaviour::Fails if uptime >= self.work_time => Status::Exited(1),
+            Behaviour::Finishes if is_done => Status::Exited(0),
+            Behaviour::Fails if is_done => Status::Exited(1),
             Behaviour::Crashes if self.stopped.is_some_and(|end| end <= at) => Status::Exited(3),
             _ if self.stopped.is_some_and(|end| end <= at) => Status::Exited(137),
             Behaviour::Crashes if self.restart_policy == "no" && uptime >= CRASH_TIME => {
@@ -137,6 +138,12 @@ impl Container {
             Behaviour::Crashes if is_in_backoff => Status::Restarting,
             _ => Status::Running,
         }
+    }
+
+    /// Whether `duration` has passed since the last start, and before any stop.
+    fn has_run_for(&self, duration: Duration, at: Instant) -> bool {
+        let end = self.stopped.map_or(at, |stopped| stopped.min(at));
+        self.started.is_some_and(|started| started + duration <= end)
     }
 
     /// Whether the container runs or is about to restart.
@@ -161,6 +168,23 @@ impl Container {
             Behaviour::IsUnhealthy if has_verdict => "unhealthy",
             _ => "starting",
         }
+    }
+
+    pub(super) fn has_been_healthy(&self, at: Instant) -> bool {
+        self.was_healthy
+            || (self.behaviour == Behaviour::Serves && self.has_run_for(START_TIME, at))
+    }
+
+    /// Docker's log of the health checks, with one entry for each kind of result.
+    fn health_log(&self, at: Instant) -> Vec<Value> {
+        let mut log = Vec::new();
+        if self.has_been_healthy(at) {
+            log.push(json!({"ExitCode": 0}));
+        }
+        if self.behaviour == Behaviour::IsUnhealthy && self.has_run_for(START_TIME, at) {
+            log.push(json!({"ExitCode": 1}));
+        }
+        log
     }
 
     pub(super) fn is_draining(&self, at: Instant) -> bool {
@@ -189,7 +213,7 @@ impl Container {
             "running" => self.health(now),
             _ => "unhealthy",
         };
-        let log = Vec::from_iter(self.was_healthy.then(|| json!({"ExitCode": 0})));
+        let log = self.health_log(now);
         let stated =
             binds.iter().map(|(at, path)| json!({"Type": "bind", "Source": path, "Target": at}));
         let volumes = volumes.iter().map(|(at, name)| ("volume", "Name", at, name));
@@ -391,6 +415,7 @@ impl Docker {
             spec.volumes.values().any(|name| self.damaged_volumes.contains(name));
         let container = self.find(id)?;
         if !container.is_active(now) {
+            container.was_healthy = container.has_been_healthy(now);
             if has_damaged_data {
                 container.behaviour = Behaviour::IsUnhealthy;
             } else if let Some(next) = container.next_behaviour.take() {

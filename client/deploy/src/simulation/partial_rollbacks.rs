@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::docker::Behaviour;
+use super::docker::{Behaviour, START_TIME};
 use super::execution::{fails, run_unwatched, succeeds};
 use super::faults::Fault;
 use super::invariants::{differences, outages};
@@ -112,12 +112,21 @@ fn a_rollback_after_a_killed_run_downgrades_only_a_database_that_was_never_healt
     with_paused_clock(async {
         let deployed = succeeds(&State::new(), Command::Up, &first).await.state;
         let mut state = killed_after_start(&deployed, &second).await;
-        let host = state.docker("h1");
-        host.damaged_volumes.insert("shop_rows".into());
-        host.containers[1].behaviour = Behaviour::IsUnhealthy;
+        state.docker("h1").damaged_volumes.insert("shop_rows".into());
+        // The new container gets the result of its first check.
+        sleep(START_TIME).await;
+
+        let mut stopped = state.clone();
+        stopped.docker("h1").containers[1].stopped = Some(Instant::now());
+        let failed = fails(&stopped, Command::Up, &second, &[]).await;
+        assert!(!openers(&failed.state)[1..].contains(&"10"), "{}", failed.output);
+
+        // It has failed every check.
+        state.docker("h1").containers[1].behaviour = Behaviour::IsUnhealthy;
         let failed = fails(&state, Command::Up, &second, &[]).await;
         assert!(openers(&failed.state)[1..].contains(&"10"), "{}", failed.output);
 
+        // It has passed a check before it failed one.
         state.docker("h1").containers[1].was_healthy = true;
         let failed = fails(&state, Command::Up, &second, &["restored shop-db-2"]).await;
         // The replacement starts, and then the unhealthy container again.

@@ -242,6 +242,7 @@ impl Player {
             }
             Some(Event::Unhealthy(key)) => {
                 if let Some(container) = hosts::oldest_container(&mut self.state, key) {
+                    container.was_healthy = container.has_been_healthy(Instant::now());
                     container.behaviour = Behaviour::IsUnhealthy;
                 }
             }
