@@ -209,6 +209,7 @@ impl Trial<'_> {
         self.twice("save a log", &save, b"");
         self.twice("delete the logs", &HostOperation::DeleteLogs { directory }, b"");
         self.park_and_restore(&id);
+        self.park_crash_loop();
     }
 
     fn park_and_restore(&mut self, id: &str) {
@@ -259,6 +260,27 @@ impl Trial<'_> {
         self.remove("remove with an anonymous volume", &last);
     }
 
+    /// Docker refuses to update a container whose process has just exited.
+    fn park_crash_loop(&mut self) {
+        self.create_with(
+            "create a crashing container",
+            Words::default(),
+            "broken",
+            &["sh", "-c", "exit 3"],
+        );
+        let id = text(&self.inspect()[0]["Id"]);
+        // The status in a crash loop varies, so the transcript compares with the one before the start.
+        self.query(HostOperation::Start {
+            id: id.clone(),
+            name: "first".into(),
+            rename: true,
+            once: false,
+        });
+        let is_restarting = (0..200).any(|_| self.inspect()[0]["State"]["Status"] == "restarting");
+        assert!(is_restarting, "Docker does not restart the container");
+        self.twice("park a container that Docker keeps restarting", &self.parking(&id), b"{}");
+    }
+
     fn parking(&self, id: &str) -> HostOperation {
         HostOperation::Park {
             id: id.into(),
@@ -272,14 +294,19 @@ impl Trial<'_> {
     }
 
     fn create(&mut self, title: &str, known: Words) {
+        self.create_with(title, known, "one", &["sleep", "3600"]);
+    }
+
+    /// The model takes the container's behaviour from `page`, and Docker from `command`.
+    fn create_with(&mut self, title: &str, known: Words, page: &str, command: &[&str]) {
         let file = json!({"services": {SERVICE: {
             "image": IMAGE,
             "pull_policy": "never",
             "network_mode": "none",
             "restart": "always",
             "stop_signal": "SIGKILL",
-            "command": ["sleep", "3600"],
-            "environment": {"PAGE": "one"},
+            "command": command,
+            "environment": {"PAGE": page},
             "volumes": [{"type": "volume", "target": "/cache"}],
         }}});
         let create = HostOperation::Create {
