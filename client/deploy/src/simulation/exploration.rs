@@ -17,7 +17,7 @@ use super::invariants::{
 };
 use super::outcome::{Command, Outcome};
 use super::project::File;
-use super::sampling::sample;
+use super::sampling::staggered_sample;
 use super::state::State;
 
 /// A command, and the state in which it starts.
@@ -79,7 +79,8 @@ impl Case {
     }
 
     /// Runs the command with each fault at each step, and panics if an invariant is violated. The
-    /// default tier takes a sample of these fault points.
+    /// default tier takes a sample of these fault points. The kinds of fault that it skips differ
+    /// between tests.
     pub(super) fn explore(&self) {
         self.assert_invariants(&Fault::ALL, 10);
     }
@@ -122,7 +123,7 @@ impl Case {
             &history,
         );
         self.recover(&start, &plain.state, &history, &mut findings).await;
-        let points = sample(plain.fault_points(faults), sample_size);
+        let points = staggered_sample(plain.fault_points(faults), sample_size);
         for &(number, fault) in &points {
             let (step, _) = &plain.steps[number];
             await_crash_phase(first_start).await;

@@ -19,9 +19,21 @@ pub(super) fn sample<T>(items: impl IntoIterator<Item = T>, count: usize) -> Vec
     chosen.map(|(_, item)| item).collect()
 }
 
+/// As [`sample`], from an offset that the name of the running test decides. Tests with similar
+/// items therefore get different ones.
+pub(super) fn staggered_sample<T>(mut items: Vec<T>, count: usize) -> Vec<T> {
+    let thread = std::thread::current();
+    let name = thread.name().expect("a test's thread has its name");
+    let total = items.len().max(1);
+    let offset = name.bytes().fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % total);
+    items.rotate_left(offset);
+    sample(items, count)
+}
+
 impl Outcome {
     /// The numbers of the steps that each of the `faults` can strike. The points of one fault are
-    /// adjacent, so a [`sample`] has each fault in proportion.
+    /// adjacent, so a [`sample`] spreads over the faults. It can skip one that has fewer points than
+    /// its spacing.
     pub(super) fn fault_points(&self, faults: &[Fault]) -> Vec<(usize, Fault)> {
         let mut points = Vec::new();
         for fault in faults {
