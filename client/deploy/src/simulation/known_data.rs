@@ -256,6 +256,7 @@ fn a_killed_run_does_not_excuse_the_volume_of_a_later_task() {
         let deployed = succeeds(&start, Command::Save, &idle).await.state;
         let mut states = killed(&deployed, Command::Save, &active).await;
         states.retain(|state| state.containers().next().is_none());
+        assert!(!states.is_empty());
         for state in states {
             let mut written = succeeds(&state, Command::RunOneOff("db"), &idle).await.state;
             assert!(written.docker("h1").volumes.remove("shop_rows"));
