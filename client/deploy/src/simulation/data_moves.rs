@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::docker::Docker;
-use super::execution::{fault_points, run_unwatched, succeeds};
+use super::execution::{fails, fault_points, run_unwatched, succeeds};
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
 use super::project::File;
@@ -36,12 +36,7 @@ async fn deployed(file: &Rc<File>) -> State {
 }
 
 async fn refuses(state: &State, command: Command, file: &Rc<File>, reason: &str) {
-    let outcome = run_unwatched(state, command, file, None).await;
-    assert!(
-        matches!(outcome.result, Some(Err(_))) && outcome.output.contains(reason),
-        "{}",
-        outcome.output
-    );
+    let outcome = fails(state, command, file, &[reason]).await;
     assert_eq!(outcome.state.records(), state.records());
 }
 

@@ -100,6 +100,13 @@ pub(super) async fn fails(
     outcome
 }
 
+/// Requires that `up` reports no change, and starts no container.
+pub(super) async fn assert_up_to_date(state: &State, file: &Rc<File>) {
+    let again = succeeds(state, Command::Up, file).await;
+    assert!(again.output.contains("shop is up to date"), "{}", again.output);
+    assert_eq!(again.state.starts(), state.starts());
+}
+
 /// The faults that can strike a run. The default tier has a sample, of which half are kills.
 pub(super) fn fault_points(outcome: &Outcome) -> Vec<(usize, Fault)> {
     let all = outcome.fault_points(&Fault::ALL).into_iter();

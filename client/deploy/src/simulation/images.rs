@@ -115,7 +115,7 @@ pub(super) fn forget(docker: &mut Docker) {
 mod tests {
     use super::inspect;
     use crate::host::StoredImage;
-    use crate::simulation::execution::succeeds;
+    use crate::simulation::execution::{assert_up_to_date, succeeds};
     use crate::simulation::outcome::Command;
     use crate::simulation::project::File;
     use crate::simulation::stacks::web;
@@ -144,9 +144,7 @@ mod tests {
             assert!(plan.contains("web: replace"), "{plan}");
 
             state.docker("h2").image_lacks_details = true;
-            let again = succeeds(&state, Command::Up, &file).await;
-            assert!(again.output.contains("shop is up to date"), "{}", again.output);
-            assert_eq!(again.state.starts(), state.starts());
+            assert_up_to_date(&state, &file).await;
         });
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 
-use super::execution::{fails, succeeds};
+use super::execution::{assert_up_to_date, fails, succeeds};
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::{replicas, service, swarm};
@@ -73,12 +73,6 @@ async fn deployed_without_keys() -> State {
         host.files.insert("/export/file".into(), "kept".into());
     }
     succeeds(&state, Command::Up, &unlisted("h1")).await.state
-}
-
-async fn assert_up_to_date(state: &State, file: &Rc<File>) {
-    let again = succeeds(state, Command::Up, file).await;
-    assert!(again.output.contains("shop is up to date"), "{}", again.output);
-    assert_eq!(again.state.starts(), state.starts());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::docker::Behaviour;
-use super::execution::{fails, run, run_unwatched, succeeds, up};
+use super::execution::{assert_up_to_date, fails, run, run_unwatched, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
@@ -115,9 +115,7 @@ fn a_deployment_or_a_rerun_ends_the_drain_of_a_killed_restart() {
             assert_settled(&recovered, 2);
             state = recovered.state;
         }
-        let again = succeeds(&state, Command::Up, &file).await;
-        assert!(again.output.contains("shop is up to date"), "{}", again.output);
-        assert_eq!(again.state.starts(), state.starts());
+        assert_up_to_date(&state, &file).await;
     });
 }
 

@@ -45,8 +45,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
         full("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
         full("an_on_failure_server_outlasts_a_shutdown", 1, failed_starts::shutdown),
-        default("a_reboot_starts_only_what_it_has_stopped", 1, failed_starts::only_interrupted)
-            .full_tier(),
+        full("a_reboot_starts_only_what_it_has_stopped", 1, failed_starts::only_interrupted),
         full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),
         full("a_replica_starts_once_docker_has_space", 1, docker_disk::killed_replica),
         full("a_standby_starts_once_docker_has_space", 2, docker_disk::killed_standby),
