@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Namespace, Sandbox};
 use rustix::net::sockopt::{self, Timeout};
-use rustix::net::{self, AddressFamily, RecvFlags, Shutdown, SocketFlags, SocketType};
+use rustix::net::{self, AddressFamily, Protocol, RecvFlags, Shutdown, SocketFlags, SocketType};
 
 pub(crate) const TCP: SocketType = SocketType::STREAM;
 pub(crate) const UDP: SocketType = SocketType::DGRAM;
@@ -256,6 +256,16 @@ pub(crate) fn bind(
     }
     set_timeouts(&socket, OPEN_TIMEOUT)?;
     net::bind(&socket, &address)?;
+    Ok(socket)
+}
+
+/// A raw socket in the family of `like`.
+pub(crate) fn raw_socket(netns: &Namespace, like: IpAddr, protocol: u32) -> Result<UdpSocket> {
+    let family = if like.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let protocol = Some(Protocol::from_raw(protocol.try_into()?));
+    let create = || Ok(net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?);
+    let socket = UdpSocket::from(netns.within(create)?);
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
     Ok(socket)
 }
 
