@@ -23,7 +23,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-const IDLE: &[&str] = &["sleep", "600"];
 
 /// Starts an echo server on port 7 of the network `net`.
 fn start_backend(host: &Host, name: &str, flags: &[&str]) -> Result<Sandbox> {

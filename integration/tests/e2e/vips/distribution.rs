@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Namespace, Sandbox, eventually};
 
-use super::{IDLE, Path, TIMEOUT, expect_tasks, resolve_vips, start_backend};
+use super::{Path, TIMEOUT, expect_tasks, resolve_vips, start_backend};
+use crate::allow_to::site::{idle, namespace};
 use crate::bound_ports::neighbour;
 use crate::fast_path_routed::sockets::TCP;
 
@@ -71,8 +72,8 @@ impl<'a> Site<'a> {
             start_backend(h1, "b", &["--service=web", "--label=tier=web"])?,
             start_backend(h2, "far", &["--service=web", "--label=track=stable"])?,
         ];
-        let gateway = h1.run("net", "gateway", IDLE)?;
-        let netns = Namespace::of_process(gateway.pid());
+        let gateway = idle(h1, "net", "gateway", &[])?;
+        let netns = namespace(&gateway);
         let laptop = neighbour(lab, &netns, "laptop", ["198.18.0", "fd18"])?;
         netns.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
              ip route add 198.18.1.0/24 via 198.18.0.2
@@ -89,7 +90,7 @@ impl<'a> Site<'a> {
 
     /// Checks the VIPs and the published port of host 1, and that DNS omits backends without a share.
     fn expect_shares(&self, shares: [usize; 3]) -> Result<()> {
-        let client = Namespace::of_process(self.gateway.pid());
+        let client = namespace(&self.gateway);
         for (vip, ingress) in self.vips.into_iter().zip(addresses(self.lab.host(1))?) {
             expect_shares(&Path::new(&client, vip, 7), shares)?;
             expect_shares(&Path::new(self.lab.fabric(), ingress, 7000), shares)?;

@@ -16,6 +16,8 @@ use crate::fast_path_routed::sockets::{TCP, UDP, bind, set_timeouts};
 
 /// How long a client waits for a packet that may never come.
 const BRIEFLY: Duration = Duration::from_millis(500);
+/// The timeout of a `connect` that is retried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client, and the address that it connects to.
 #[derive(Clone)]
@@ -41,12 +43,16 @@ impl Path {
 
     /// Opens a flow from a port that no recent flow had, so that it gets a backend of its own.
     pub(crate) fn open(&self, protocol: SocketType) -> Result<Flow> {
+        self.open_within(protocol, 3 * TIMEOUT)
+    }
+
+    fn open_within(&self, protocol: SocketType, timeout: Duration) -> Result<Flow> {
         static USED: AtomicU16 = AtomicU16::new(0);
         let port = 20_000 + USED.fetch_add(1, Ordering::Relaxed) % 12_000;
         let name = if protocol == TCP { "TCP" } else { "UDP" };
         let description = format!("{name} {self}, client port {port}");
         let socket = bind(&self.origin, protocol, (self.source, port).into())?;
-        set_timeouts(&socket, 3 * TIMEOUT)?;
+        set_timeouts(&socket, timeout)?;
         net::connect(&socket, &self.target).with_context(|| description.clone())?;
         Ok(Flow { socket: socket.into(), description })
     }
@@ -54,7 +60,7 @@ impl Path {
     /// Opens flows until `backend` gets one.
     pub(crate) fn open_to(&self, protocol: SocketType, backend: &str) -> Result<Flow> {
         eventually(&format!("{backend} gets a flow {self}"), TIMEOUT, || {
-            let flow = self.open(protocol)?;
+            let flow = self.open_within(protocol, CONNECT_TIMEOUT)?;
             let reply = flow.ask_within(BRIEFLY)?;
             ensure!(reply.backend == backend, "{} replies", reply.backend);
             Ok(flow)

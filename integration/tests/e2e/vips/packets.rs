@@ -4,22 +4,36 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Namespace, eventually, eventually_contains};
-use rustix::net::{self, AddressFamily, Protocol, SocketFlags, SocketType};
+use integration::{Lab, eventually, eventually_contains};
 
-use super::{IDLE, TIMEOUT, resolve_vips};
-use crate::fast_path_routed::sockets::{Connection, End, Route, Station, TCP, UDP, bind};
+use super::{TIMEOUT, resolve_vips};
+use crate::allow_to::site::idle;
+use crate::fast_path_routed::sockets::{
+    Connection, End, Route, Station, TCP, UDP, bind, raw_socket,
+};
 
-/// `external` is probed on port 81, and its clients use port 80.
+/// `external` lists port 81, and its clients use port 80.
 const FILE: &str = "\
 name: shop
 services:
   web: {networks: [net]}
   twin: {networks: [net], x-overlayd: {select: {name: backend}}}
-  external: {networks: [net], x-overlayd: {external: ['198.51.100.1:81', '[2001:db8:1::1]:81']}}
+  external:
+    networks: [net]
+    healthcheck: {disable: true}
+    x-overlayd: {external: ['198.51.100.1:81', '[2001:db8:1::1]:81']}
 networks:
   net: {name: net, enable_ipv6: true, x-overlayd: {hosts: true}}
 ";
+
+/// A kernel with SCTP responds to the raw sockets' handshake with an ABORT, which is chunk type 6.
+/// This rule drops it before conntrack sees it.
+const DROP_SCTP_ABORTS: &str = "table inet ovt-sctp {
+    chain output {
+        type filter hook output priority raw
+        meta l4proto 132 @th,96,8 6 drop
+    }
+}";
 
 const SCTP: u32 = 132;
 /// A protocol that no kernel knows, reserved for experiments.
@@ -32,9 +46,9 @@ pub(super) fn run(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let outside = Station::new(lab.fabric().clone(), lab.outside(), lab.outside_v6())?;
     h1.apply(FILE)?;
-    let backend = Station::in_sandbox(h2.run_with("net", "backend", &["--service=web"], IDLE)?)?;
-    let near = Station::in_sandbox(h2.run("net", "near", IDLE)?)?;
-    let far = h1.run("net", "far", IDLE)?;
+    let backend = Station::in_sandbox(idle(h2, "net", "backend", &["--service=web"])?)?;
+    let near = Station::in_sandbox(idle(h2, "net", "near", &[])?)?;
+    let far = idle(h1, "net", "far", &[])?;
     lab.converged()?;
     let web = resolve_vips(&far, "web")?;
     let twin = resolve_vips(&far, "twin")?;
@@ -47,6 +61,7 @@ pub(super) fn run(lab: &Lab) -> Result<()> {
     }
     for station in [&near, &far, &backend] {
         station.netns.exec(&["ethtool", "-K", "eth0", "rx", "off", "tx", "off"])?;
+        station.netns.exec(&["nft", DROP_SCTP_ABORTS])?;
     }
     for client in [&near, &far] {
         for route in routes(client, &backend, web) {
@@ -183,16 +198,6 @@ fn exchange_raw(route: Route<'_>, protocol: u32, [request, reply]: [&[u8]; 2]) -
         ensure!(is_intact && sender.ip() == source, "{what}: {sender} sent {buffer:?}");
     }
     Ok(())
-}
-
-/// A raw socket in the family of `like`.
-fn raw_socket(netns: &Namespace, like: IpAddr, protocol: u32) -> Result<UdpSocket> {
-    let family = if like.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let protocol = Some(Protocol::from_raw(protocol.try_into()?));
-    let create = || Ok(net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?);
-    let socket = UdpSocket::from(netns.within(create)?);
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    Ok(socket)
 }
 
 /// The first two chunks of an SCTP handshake (RFC 9260).

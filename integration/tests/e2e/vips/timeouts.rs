@@ -6,10 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Namespace};
+use integration::Lab;
 use rustix::net::SocketType;
 
-use super::{Flow, IDLE, Path, expect_tasks, resolve_vips, start_backend};
+use super::{Flow, Path, expect_tasks, resolve_vips, start_backend};
+use crate::allow_to::site::{idle, namespace};
 use crate::fast_path_routed::sockets::{TCP, UDP};
 
 const FILE: &str = "\
@@ -37,11 +38,11 @@ pub(super) fn run(lab: &Lab) -> Result<()> {
     let near = start_backend(h1, "near", &[])?;
     let far = start_backend(h2, "far", &[])?;
     let _leaving = start_backend(h1, "leaving", &[])?;
-    let client = h1.run("net", "client", IDLE)?;
+    let client = idle(h1, "net", "client", &[])?;
     lab.converged()?;
     expect_tasks(&client, "paired", &[&near, &far])?;
 
-    let origin = Namespace::of_process(client.pid());
+    let origin = namespace(&client);
     let ingress = h1.address().parse()?;
     let vip = |service| anyhow::Ok(Path::new(&origin, resolve_vips(&client, service)?[0], 7));
     let paired = [vip("paired")?, Path::new(lab.fabric(), ingress, 7000)];
