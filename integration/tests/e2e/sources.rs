@@ -306,6 +306,8 @@ fn shared_lists(lab: &Lab) -> Result<()> {
     };
     let admits_only = |port, listed, other| {
         Client::external(lab, listed, host, port)?.connects()?;
+        // An earlier check may have counted the same client and port.
+        host.exec(&["nft", "flush", "set", "inet", "overlayd", DENIED[0]])?;
         Client::external(lab, other, host, port)?.is_denied(host, "tcp")
     };
     let file = SHARED.replace("OUTSIDE", outside).replace("ROUTER", router);

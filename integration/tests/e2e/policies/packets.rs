@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, UdpSocket};
-use std::num::NonZero;
+use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Internet, Lab, Sandbox, eventually};
-use rustix::net::{self, AddressFamily, Protocol, SocketFlags, SocketType};
+use integration::{Internet, Lab, Namespace, Sandbox, eventually};
 
 use super::SOON;
 use crate::allow_to::site::{Connections, connect_in, idle, namespace};
 use crate::fast_path_routed::allow;
+use crate::fast_path_routed::sockets::raw_socket;
 
 const SEND: &str = include_str!("packets.py");
 
@@ -65,6 +64,10 @@ impl<'a> Site<'a> {
     /// Checks that `open` receives every packet, and `db` exactly the allowed ones.
     fn expect(&mut self, is_allowed: impl Fn(&str) -> bool) -> Result<()> {
         self.lab.converged()?;
+        for server in [&mut self.db, &mut self.open] {
+            server.receive();
+            server.received.clear();
+        }
         eventually("exactly the allowed packets arrive", SOON, || {
             let mut sent = BTreeSet::new();
             for (name, client) in [("other", &self.other), ("near", &self.near), ("far", &self.far)]
@@ -125,13 +128,13 @@ fn echo_ports(sandbox: &Sandbox) -> [String; 2] {
 struct Server {
     sandbox: Sandbox,
     sockets: Vec<UdpSocket>,
-    /// The labels of all packets so far.
+    /// The labels of the packets since the last change of policy.
     received: BTreeSet<String>,
 }
 
 impl Server {
     fn listen(sandbox: Sandbox) -> Result<Self> {
-        let sockets = namespace(&sandbox).within(open_sockets)?;
+        let sockets = open_sockets(&namespace(&sandbox))?;
         sockets.iter().try_for_each(|socket| socket.set_nonblocking(true))?;
         Ok(Self { sandbox, sockets, received: BTreeSet::new() })
     }
@@ -155,15 +158,14 @@ impl Server {
     }
 }
 
-fn open_sockets() -> Result<Vec<UdpSocket>> {
-    let allowed = UdpSocket::bind("[::]:90")?;
+fn open_sockets(netns: &Namespace) -> Result<Vec<UdpSocket>> {
+    let bind = |address| netns.within(|| Ok(UdpSocket::bind(address)?));
+    let allowed = bind("[::]:90")?;
     allowed.join_multicast_v4(&Ipv4Addr::new(224, 0, 0, 1), &Ipv4Addr::UNSPECIFIED)?;
-    let mut sockets = vec![allowed, UdpSocket::bind("[::]:91")?];
-    for family in [AddressFamily::INET, AddressFamily::INET6] {
-        for number in [132, 253] {
-            let protocol = NonZero::new(number).map(Protocol::from_raw);
-            let raw = net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-            sockets.push(raw.into());
+    let mut sockets = vec![allowed, bind("[::]:91")?];
+    for family in [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()] {
+        for protocol in [132, 253] {
+            sockets.push(raw_socket(netns, family, protocol)?);
         }
     }
     Ok(sockets)
