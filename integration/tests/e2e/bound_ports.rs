@@ -44,8 +44,10 @@ services:
     networks: [net]
     ports: ['7007:7/tcp', '7007:7/udp']
     x-overlayd: {interface: eth0}
+  moved: {networks: [net], ports: ['7005:7/tcp', '7005:7/udp'], x-overlayd: {interface: other}}
 networks:
   net: {}
+  back: {}
 ";
 
 /// The host's addresses on its link `lan`.
@@ -71,6 +73,7 @@ fn closed_to_other_links(lab: &Lab) -> Result<()> {
         serve("listed", &["--service", "shop_listed"])?,
         serve("faced", &["--service", "shop_faced"])?,
         serve("front", &["--service", "shop_front"])?,
+        serve("before", &["--service", "shop_moved"])?,
     ];
     let own = serve("own", &["-p", "127.0.0.1:7004:7/tcp", "-p", "127.0.0.1:7004:7/udp"])?;
     let apart = h1.run("apart", "apart", &["sleep", "600"])?;
@@ -101,7 +104,8 @@ fn closed_to_other_links(lab: &Lab) -> Result<()> {
         ensure!(done.code == 1 && done.to_string().contains(text), "{text}: {done}");
     }
     binding_cuts_open_flows(lab, &lan, &other)?;
-    h1.overlayd(&["verify"])?.ok().map(drop)
+    h1.overlayd(&["verify"])?.ok()?;
+    move_keeps_ports_apart(lab, &lan, &other)
 }
 
 /// Binds the port of `listed` to the link `lan`, while both links have flows through it.
@@ -116,6 +120,23 @@ fn binding_cuts_open_flows(lab: &Lab, lan: &Namespace, other: &Namespace) -> Res
     lab.converged()?;
     kept.iter().try_for_each(|flow| flow.expect_backend("listed"))?;
     cut.iter().try_for_each(Flow::expect_drop)
+}
+
+/// Moves `moved` to another network. It has the port number of `faced`, on the link `other`.
+fn move_keeps_ports_apart(lab: &Lab, lan: &Namespace, other: &Namespace) -> Result<()> {
+    let host = lab.host(1);
+    let faced = Path::new(lan, LAN[0].parse()?, 7005);
+    let moved = Path::new(other, "172.31.0.1".parse()?, 7005);
+    moved.open_to(TCP, "before")?;
+    host.apply(&FILE.replace("moved: {networks: [net]", "moved: {networks: [back]"))?;
+    let flags = ["--service", "shop_moved"];
+    let _backend = host.run_with("shop_back", "after", &flags, &echo("after", &["7"]))?;
+    lab.converged()?;
+    for protocol in [TCP, UDP] {
+        moved.open_to(protocol, "after")?;
+        faced.open(protocol)?.expect_backend("faced")?;
+    }
+    closed(&|| other.command("env"), &ON_LAN)
 }
 
 /// A machine on a new `link` of its default gateway.
