@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::constants::*;
 use super::eviction::FlowsError;
+use crate::kernel::error::NetlinkError;
 use crate::kernel::netlink::netfilter::{Attributes, CREATE, Message, Netfilter};
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
@@ -21,8 +22,7 @@ const UDP_TIMEOUT_S: u32 = 120;
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects an entry.
 pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
-    let messages = connections.iter().map(|ends| Message { flags: CREATE, ..creation(TCP, *ends) });
-    send(ns, messages, libc::EEXIST)
+    for_each(ns, connections, track)
 }
 
 /// Deletes the entry of each `[client, server]`, if it has one.
@@ -30,21 +30,39 @@ pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects a request.
 pub fn untrack_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
-    send(ns, connections.iter().map(|ends| deletion(TCP, *ends)), libc::ENOENT)
+    for_each(ns, connections, |socket, ends| delete(socket, &deletion(TCP, ends)))
 }
 
-fn send(
+fn for_each(
     ns: &Netns,
-    mut messages: impl Iterator<Item = Message>,
-    harmless: i32,
+    connections: &[[SocketAddr; 2]],
+    change: impl Fn(&mut Netfilter, [SocketAddr; 2]) -> Result<(), NetlinkError>,
 ) -> Result<(), FlowsError> {
     let mut socket = ns.run(Netfilter::open_here)??;
-    let result = messages.try_for_each(|message| match socket.request(&message) {
-        Err(error) if error.errno != harmless => Err(error.into()),
-        _ => Ok(()),
-    });
+    let result = connections.iter().try_for_each(|ends| change(&mut socket, *ends));
     close([socket]);
-    result
+    Ok(result?)
+}
+
+fn track(socket: &mut Netfilter, ends: [SocketAddr; 2]) -> Result<(), NetlinkError> {
+    let message = Message { flags: CREATE, ..creation(TCP, ends) };
+    let result = match socket.request(&message) {
+        // A segment has created the entry between the kernel's lookup and its insertion.
+        Err(error) if error.errno == libc::EEXIST => socket.request(&message),
+        result => result,
+    };
+    match result {
+        // Either error means that the entry was deleted meanwhile.
+        Err(error) if ![libc::ETIME, libc::EBUSY].contains(&error.errno) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn delete(socket: &mut Netfilter, remove: &Message) -> Result<(), NetlinkError> {
+    match socket.request(remove) {
+        Err(error) if error.errno != libc::ENOENT => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Creates the entry of an established TCP connection, or of a UDP flow with replies.

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 
 use tracing::warn;
 
-use super::bypassed::{creation, deletion};
+use super::bypassed::{creation, delete, deletion};
 use super::constants::*;
 use super::eviction::{FlowsError, connection, dump, is_open};
 use crate::intent::{LocalEndpoint, NetworkIntent};
@@ -176,13 +176,6 @@ pub(super) fn replace(
         }
     }
     socket.request(create).map(drop)
-}
-
-pub(super) fn delete(socket: &mut Netfilter, remove: &Message) -> Result<(), NetlinkError> {
-    match socket.request(remove) {
-        Err(error) if error.errno != libc::ENOENT => Err(error),
-        _ => Ok(()),
-    }
 }
 
 fn list(socket: &mut Netfilter) -> Result<Vec<TrackedFlow>, NetlinkError> {

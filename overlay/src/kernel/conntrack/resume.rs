@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::bypassed::{TCP_TIMEOUT_S, deletion, lookup};
+use super::bypassed::{TCP_TIMEOUT_S, delete, deletion, lookup};
 use super::constants::*;
-use super::directions::delete;
 use super::eviction::{FlowsError, connection, tcp_info};
 use super::losses::LostConnection;
 use super::reset::{DELAYS_S, Segment, send_all};
