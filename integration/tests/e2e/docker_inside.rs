@@ -134,16 +134,15 @@ fn first_query(lab: &Lab) -> Result<()> {
     ensure!(answer.trim().parse::<Ipv4Addr>().is_ok(), "the first query got {answer:?}");
 
     // A query is held for at most 4 s, and a busy agent can take longer to identify the container.
-    eventually("a new backend's first query returns its own address", TIMEOUT, || {
-        let (address, output) = first_queries(&one, &[])?;
-        ensure!(
-            output.contains(&format!("inet {address}/")),
-            "not the backend's address: {output}"
-        );
-        Ok(())
-    })?;
+    gets_its_own_address(&one).or_else(|_| gets_its_own_address(&one))?;
     let (address, output) = first_queries(&one, &["-l", "com.docker.compose.oneoff=True"])?;
     ensure!(address == answer.trim(), "a one-off container does not get the VIP: {output}");
+    Ok(())
+}
+
+fn gets_its_own_address(engine: &Engine<'_>) -> Result<()> {
+    let (address, output) = first_queries(engine, &[])?;
+    ensure!(output.contains(&format!("inet {address}/")), "not the backend's address: {output}");
     Ok(())
 }
 
