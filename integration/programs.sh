@@ -31,9 +31,6 @@ need etcd etcd-server
 # Issues certificates.
 need pebble pebble
 need openssl openssl
-# Shows the dashboard.
-need chromium chromium
-need chromedriver chromium-driver
 # Reads metrics.
 [ -d /usr/lib/python3/dist-packages/prometheus_client ] || missing_packages+=(python3-prometheus-client)
 # Has the kernel answer late.
@@ -49,6 +46,9 @@ if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     need man man-db
     need zsh zsh
     need fish fish
+    # Shows the dashboard.
+    need chromium chromium
+    need chromedriver chromium-driver
     # A full disk.
     need mkfs.ext4 e2fsprogs
 fi
