@@ -83,7 +83,12 @@ impl Tunnels {
             return Ok(());
         };
         let place = |wanted: &TunnelsConfig| (wanted.own.listen, wanted.own.port, wanted.hub);
-        let before = running.take().filter(|running| place(&running.wanted) == place(&wanted));
+        if let Some(replaced) = running.take_if(|old| place(&old.wanted) != place(&wanted)) {
+            // The sessions end with their engine, and a peer behind NAT may have just connected.
+            let status = replaced.engine.status().unwrap_or_default();
+            self.roamed.lock().update(&replaced.wanted.peers, &peer_statuses(&status));
+        }
+        let before = running.take();
         let running = running.insert(match before {
             Some(before) => {
                 if before.wanted.own != wanted.own {
@@ -273,20 +278,9 @@ mod tests {
         let bind = || UdpSocket::bind("127.0.0.1:0").expect("a port is free");
         let at = |socket: &UdpSocket| socket.local_addr().expect("bound");
         let (inherited, advertised, nat, moved) = (bind(), bind(), bind(), bind());
-        let (listen, address) = (at(&inherited), Ipv6Addr::LOCALHOST);
-        let key = SealPublicKey(PublicKey::from(&StaticSecret::from([2; 32])).to_bytes());
-        let wanted = |endpoint| TunnelsConfig {
-            own: LocalTunnelConfig { secret: Secret([1; 32]), address, listen, port: 7950 },
-            peers: vec![Peer {
-                id: NodeId::from_bytes([3; NodeId::LEN]),
-                key,
-                address,
-                endpoints: vec![endpoint],
-            }],
-            networks: BTreeMap::new(),
-            second_tunnels: BTreeMap::new(),
-            hub: None,
-        };
+        let listen = at(&inherited);
+        let wanted = |endpoint| config(1, listen, 2, &[endpoint]);
+        let key = wanted(listen).peers[0].key;
         let heard = PeerStatus { key, endpoint: Some(at(&nat)), handshake_seconds: Some(1) };
         let before = TunnelsStatus { peers: vec![heard], ..TunnelsStatus::default() };
         let directory = tempfile::tempdir().expect("a directory");
@@ -301,6 +295,40 @@ mod tests {
 
         tunnels.apply(Some(wanted(at(&moved)))).expect("it runs");
         assert_eq!(tunnels.status().expect("it runs").peers[0].endpoint, Some(at(&moved)));
+    }
+
+    /// The tunnels of the host with the secret `own` to the host with the secret `other`.
+    fn config(own: u8, listen: SocketAddr, other: u8, endpoints: &[SocketAddr]) -> TunnelsConfig {
+        let address = Ipv6Addr::LOCALHOST;
+        let key = SealPublicKey(PublicKey::from(&StaticSecret::from([other; 32])).to_bytes());
+        let id = NodeId::from_bytes([other; NodeId::LEN]);
+        TunnelsConfig {
+            own: LocalTunnelConfig { secret: Secret([own; 32]), address, listen, port: 7950 },
+            peers: vec![Peer { id, key, address, endpoints: endpoints.to_vec() }],
+            networks: BTreeMap::new(),
+            second_tunnels: BTreeMap::new(),
+            hub: None,
+        }
+    }
+
+    #[test]
+    fn a_new_listen_address_keeps_the_address_of_a_peer_that_has_just_connected() {
+        let sockets = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a port is free"));
+        let [public_at, nat_at] = sockets.each_ref().map(|own| own.local_addr().expect("bound"));
+        let [public_socket, nat_socket] = sockets.map(Some);
+        let directories = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [public, nat] = directories.each_ref().map(|directory| stopped(directory.path()));
+        let none = TunnelsStatus::default();
+        public.adopt(config(1, public_at, 2, &[]), public_socket, &none).expect("it starts");
+        nat.adopt(config(2, nat_at, 1, &[public_at]), nat_socket, &none).expect("it starts");
+        let peer = || public.status().expect("it runs").peers.remove(0);
+        while peer().handshake_seconds.is_none() {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        let moved = SocketAddr::from(([127, 0, 0, 2], 0));
+        public.apply(Some(config(1, moved, 2, &[]))).expect("it starts again");
+        assert_eq!(peer().endpoint, Some(nat_at));
     }
 
     /// There is no runtime here, so a blocking task would panic.
