@@ -12,7 +12,7 @@ use crate::restored::{has_problem, problem};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("backup::one_host_is_restored", 2, one_host),
+        Scenario::new("backup::one_host_is_restored", 2, one_host).full_tier(),
         Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster)
             .full_tier(),
         Scenario::new("backup::a_backup_from_before_the_first_join", 2, before_joins).full_tier(),

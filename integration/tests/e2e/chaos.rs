@@ -21,7 +21,8 @@ use crate::dice::Dice;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let hosts = given("OVERLAYD_CHAOS_HOSTS").map_or(HOSTS, |hosts| hosts.clamp(3, 7) as usize);
     vec![
-        Scenario::new("chaos::the_cluster_matches_the_model_after_random_faults", hosts, chaos),
+        Scenario::new("chaos::the_cluster_matches_the_model_after_random_faults", hosts, chaos)
+            .full_tier(),
         Scenario::new("chaos::the_model_detects_a_wrong_state", HOSTS, mutants).full_tier(),
     ]
 }

@@ -18,9 +18,12 @@ use crate::sandboxes::nothing_is_attached;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("cni::containers_on_two_hosts_come_talk_and_go", 2, come_talk_and_go),
-        Scenario::new("cni::gc_removes_unlisted_attachments", 1, what_is_not_listed_is_collected),
-        Scenario::new("cni::del_takes_effect_while_the_agent_is_down", 1, goes_while_dead),
-        Scenario::new("cni::returning_container_keeps_its_addresses", 1, keeps_addresses),
+        Scenario::new("cni::gc_removes_unlisted_attachments", 1, what_is_not_listed_is_collected)
+            .full_tier(),
+        Scenario::new("cni::del_takes_effect_while_the_agent_is_down", 1, goes_while_dead)
+            .full_tier(),
+        Scenario::new("cni::returning_container_keeps_its_addresses", 1, keeps_addresses)
+            .full_tier(),
         Scenario::new("cni::nerdctl_container_has_its_names_and_ports", 2, as_nerdctl),
     ]
 }

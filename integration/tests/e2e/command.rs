@@ -18,7 +18,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("command::a_worker_without_a_manager_fails_and_names_them", 3, no_manager)
             .full_tier(),
         Scenario::new("command::nodes_and_tokens_are_the_managers_business", 3, managers_business),
-        Scenario::new("command::a_node_that_leaves_hands_over_and_is_gone", 3, a_node_leaves),
+        Scenario::new("command::a_node_that_leaves_hands_over_and_is_gone", 3, a_node_leaves)
+            .full_tier(),
         Scenario::new("command::a_removed_node_is_fenced_at_once", 3, a_removed_node_is_fenced)
             .full_tier(),
         Scenario::new("command::wait_and_events_follow_the_cluster", 2, wait_and_events)

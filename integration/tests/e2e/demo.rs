@@ -10,10 +10,13 @@ use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     // A single scenario, because a machine can run only one demo at a time.
-    vec![Scenario::new("demo::starts_responds_and_leaves_nothing", 0, |lab| {
-        stands_answers_and_leaves_nothing(lab)?;
-        a_killed_one_is_cleared_away(lab)
-    })]
+    vec![
+        Scenario::new("demo::starts_responds_and_leaves_nothing", 0, |lab| {
+            stands_answers_and_leaves_nothing(lab)?;
+            a_killed_one_is_cleared_away(lab)
+        })
+        .full_tier(),
+    ]
 }
 
 fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {

@@ -21,6 +21,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = |feature| [Feature::OVERLAY, &[feature]].concat();
     vec![
         Scenario::new("engines::podman", 2, |lab| podmans(lab, Backend::Cni))
+            .full_tier()
             .needs(&needs(Feature::Podman)),
         Scenario::new("engines::podman_with_netavark", 2, |lab| podmans(lab, Backend::Netavark))
             .needs(&needs(Feature::Netavark)),

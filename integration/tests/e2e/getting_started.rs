@@ -42,6 +42,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker, Feature::Ssh]].concat();
     vec![
         Scenario::new("getting_started::every_command_works_as_written", 2, first_steps)
+            .full_tier()
             .needs(&needs),
         Scenario::new("getting_started::a_stack_is_deployed_and_operated", 2, daily_work)
             .needs(&needs)

@@ -10,7 +10,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("hosts::all_come_back_with_other_addresses", 3, all_have_moved).full_tier(),
         Scenario::new("hosts::one_gets_another_address_while_it_works", 3, one_moves).full_tier(),
-        Scenario::new("hosts::that_have_only_ipv6", 3, only_ipv6).needs(Feature::SERVICES),
+        Scenario::new("hosts::that_have_only_ipv6", 3, only_ipv6)
+            .full_tier()
+            .needs(Feature::SERVICES),
         Scenario::new("hosts::a_host_that_left_can_rejoin_at_once", 3, joins_again).full_tier(),
         Scenario::new("hosts::a_blocked_tunnel_is_named", 2, blocked_tunnel).full_tier(),
         Scenario::new("hosts::a_clock_that_is_wrong_is_named", 3, wrong_clock)

@@ -22,7 +22,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("keeper_upgrade::from_the_previous_release_and_back", 2, up_and_back)
             .needs_release(Release::Previous),
-        Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed),
+        Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed)
+            .full_tier(),
         Scenario::new("keeper_upgrade::without_ptrace_the_old_keeper_stays", 1, denied)
             .needs_release(Release::Previous),
         Scenario::new(

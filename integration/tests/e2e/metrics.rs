@@ -13,7 +13,7 @@ use crate::top::ASK;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("metrics::prometheus_parses_the_metrics", 3, read),
+        Scenario::new("metrics::prometheus_parses_the_metrics", 3, read).full_tier(),
         Scenario::new("metrics::a_stuck_reconcile_pass_is_reported", 1, hanging).full_tier(),
     ]
 }

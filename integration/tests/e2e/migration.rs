@@ -27,7 +27,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let mut scenarios = vec![
         Scenario::new("migration::data_of_c01ca53_opens_whole", 2, |lab| {
             opens_whole(lab, "c01ca53", Archive::Original)
-        }),
+        })
+        .full_tier(),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
             opens_whole(lab, "109a418", Archive::Original)
         })

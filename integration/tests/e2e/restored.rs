@@ -19,7 +19,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("restored::the_only_peer_is_permanently_gone", 2, other_of_two_is_gone)
             .full_tier(),
         Scenario::new("restored::one_of_two_is_back_after_a_power_cut", 2, one_is_back).full_tier(),
-        Scenario::new("restored::all_hosts_booted_at_once", 3, all_booted),
+        Scenario::new("restored::all_hosts_booted_at_once", 3, all_booted).full_tier(),
         Scenario::new("restored::a_boot_with_the_clock_set_back", 2, clock_set_back)
             .full_tier()
             .needs_fake_clock(),

@@ -31,9 +31,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "sandboxes::a_process_is_attached_until_it_ends",
             2,
             a_process_is_attached_until_it_ends,
-        ),
+        )
+        .full_tier(),
         Scenario::new("sandboxes::one_is_on_several_networks", 2, on_several_networks),
-        Scenario::new("sandboxes::a_wanted_address_is_given", 2, a_wanted_address_is_given),
+        Scenario::new("sandboxes::a_wanted_address_is_given", 2, a_wanted_address_is_given)
+            .full_tier(),
     ]
 }
 

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("story::three_hosts_as_typed", 3, three_hosts_as_typed),
-        Scenario::new("story::machines_built_by_a_script", 3, machines_built_by_a_script),
+        Scenario::new("story::machines_built_by_a_script", 3, machines_built_by_a_script)
+            .full_tier(),
         Scenario::new("story::completions_need_no_agent", 1, completions_need_no_agent),
     ]
 }

@@ -13,7 +13,8 @@ use crate::docker::TIMEOUT;
 pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name, hosts, test| scenario(name, hosts, test).full_tier();
     vec![
-        scenario("an_unchecked_container_gets_no_request_before_it_listens", 1, slow_start),
+        scenario("an_unchecked_container_gets_no_request_before_it_listens", 1, slow_start)
+            .full_tier(),
         full("unchecked_updates_survive_a_kill_a_rollback_and_a_timeout", 1, unchecked_faults),
         full("moves_and_their_rollbacks_lose_no_request", 2, |lab| moves(lab, "")),
         full("restricted_moves_and_their_rollbacks_lose_no_request", 2, |lab| {

@@ -16,7 +16,7 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("containers_get_what_compose_gives_them", 1, same_as_compose),
+        scenario("containers_get_what_compose_gives_them", 1, same_as_compose).full_tier(),
         scenario("changes_to_data_are_announced", 1, changes_to_data).full_tier(),
         scenario("blocking_input_is_refused_and_no_child_remains", 1, leftovers).full_tier(),
         scenario("an_unset_variable_gets_no_value_from_its_host", 2, unset_variable).full_tier(),

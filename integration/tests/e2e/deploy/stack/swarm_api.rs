@@ -97,6 +97,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         |name: &str, hosts, test| scenario(&format!("stack::swarm_api::{name}"), hosts, test);
     vec![
         named("an_unedited_traefik_serves_without_dockers_socket", 1, serves_unedited)
+            .full_tier()
             .needs(&needs),
         named("routes_survive_faults", 3, faults).needs(&needs).full_tier(),
         named("an_update_behind_a_socket_proxy_loses_no_request", 1, socket_proxy)
