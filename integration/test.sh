@@ -108,11 +108,11 @@ cores() {
     done
 }
 
-examples_in_docs() { cargo test --locked --workspace --doc --quiet; }
+docs() { RUSTDOC="$PWD/.ci/rustdoc" cargo test --locked --workspace --doc --quiet; }
 
 # What the full tier checks beside the tests.
 other_checks() {
-    stage "examples in docs" examples_in_docs
+    stage "docs and their examples" docs
     stage "cores without drivers" cores
     # These two import all the others. Their features differ from the tests', so every dependency is checked again.
     stage "cores without features" cargo check --locked --package desired --package requests --lib
@@ -157,12 +157,8 @@ if [ -n "${arguments[*]}$filterset" ]; then
     if [ -n "$within" ]; then filterset="(${filterset:-all()}) & ($within)"; fi
     stage "selected tests" run_tests "${arguments[@]}"
 elif [ -z "${OVERLAYD_TEST_FULL:-}" ]; then
-    # rustdoc uses one processor, so the tests run beside it.
-    stage "examples in docs" examples_in_docs &
-    examples=$!
     stage "tests" run_tests
     stage "cores without drivers" cores
-    wait "$examples"
 elif cargo nextest --version >/dev/null 2>&1; then
     if [ ${#suites[@]} -eq 0 ]; then suites=("${all_suites[@]}"); fi
     failed=
