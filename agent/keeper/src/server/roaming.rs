@@ -42,10 +42,13 @@ impl RoamedEndpoints {
         Self { path, peers: peers.into_iter().collect(), is_saved: true }
     }
 
-    /// The address that `peer` last had, unless other endpoints have been configured since.
+    /// The address that `peer` last had, unless its configured endpoints have been replaced since.
+    /// A peer behind NAT has none until it connects to the hub, and that does not move it.
     pub(super) fn get(&self, peer: &Peer) -> Option<SocketAddr> {
         let roamed = self.peers.get(&peer.id)?;
-        let is_valid = peer.endpoints.is_empty() || peer.endpoints == roamed.configured;
+        let is_valid = peer.endpoints.is_empty()
+            || roamed.configured.is_empty()
+            || peer.endpoints == roamed.configured;
         is_valid.then_some(roamed.current)
     }
 

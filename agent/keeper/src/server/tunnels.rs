@@ -261,7 +261,7 @@ fn peer(peer: &Peer, last_endpoint: Option<SocketAddr>) -> wireguard::Peer {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv6Addr;
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
 
     use futures_util::FutureExt as _;
     use overlay::Secret;
@@ -322,12 +322,16 @@ mod tests {
         public.adopt(config(1, public_at, 2, &[]), public_socket, &none).expect("it starts");
         nat.adopt(config(2, nat_at, 1, &[public_at]), nat_socket, &none).expect("it starts");
         let peer = || public.status().expect("it runs").peers.remove(0);
+        let started = Instant::now();
         while peer().handshake_seconds.is_none() {
+            assert!(started.elapsed() < Duration::from_secs(30), "there is no handshake");
             std::thread::sleep(Duration::from_millis(10));
         }
 
         let moved = SocketAddr::from(([127, 0, 0, 2], 0));
-        public.apply(Some(config(1, moved, 2, &[]))).expect("it starts again");
+        let relay = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
+        let relay_at = relay.local_addr().expect("bound");
+        public.apply(Some(config(1, moved, 2, &[relay_at]))).expect("it starts again");
         assert_eq!(peer().endpoint, Some(nat_at));
     }
 
