@@ -52,8 +52,10 @@ fn track(socket: &mut Netfilter, ends: [SocketAddr; 2]) -> Result<(), NetlinkErr
         result => result,
     };
     match result {
-        // Either error means that the entry was deleted meanwhile.
-        Err(error) if ![libc::ETIME, libc::EBUSY].contains(&error.errno) => Err(error),
+        // The entry was deleted meanwhile, or another one has its reply tuple.
+        Err(error) if ![libc::ETIME, libc::EBUSY, libc::EEXIST].contains(&error.errno) => {
+            Err(error)
+        }
         _ => Ok(()),
     }
 }
