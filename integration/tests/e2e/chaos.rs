@@ -2,7 +2,7 @@
 //! clock steps and full disks. Endpoints and backends start and stop meanwhile. No address may be
 //! allocated twice, and after a quiet period the cluster must match a [model](model).
 //!
-//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed. With
+//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh --suite dataplane chaos` replays a seed. With
 //! `OVERLAYD_CHAOS_MINUTES=120`, the test continues with the following seeds for 120 minutes.
 //! `OVERLAYD_CHAOS_HOSTS` sets the number of hosts, from 3 to 7 (default 4).
 
@@ -12,7 +12,7 @@ mod world;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario, eventually, is_full_run};
+use integration::{Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use self::world::{NETWORK, World};
@@ -34,7 +34,7 @@ fn given(name: &str) -> Option<u64> {
 fn chaos(lab: &Lab) -> Result<()> {
     let first = given("OVERLAYD_CHAOS_SEED").unwrap_or(1);
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
-    let min_rounds = if is_full_run() { 6 } else { 1 };
+    let min_rounds = 6;
     let begun = Instant::now();
     // Mix fast-path and bridge-path hosts, unless `OVERLAYD_TEST_FAST_PATH` selects one path.
     if std::env::var_os("OVERLAYD_TEST_FAST_PATH").is_none() {
