@@ -43,7 +43,7 @@ impl RoamedEndpoints {
     }
 
     /// The address that `peer` last had, unless its configured endpoints have been replaced since.
-    /// A peer behind NAT has none until it connects to the hub, and that does not move it.
+    /// A first configured endpoint, such as the hub's relay for a peer behind NAT, replaces nothing.
     pub(super) fn get(&self, peer: &Peer) -> Option<SocketAddr> {
         let roamed = self.peers.get(&peer.id)?;
         let is_valid = peer.endpoints.is_empty()
