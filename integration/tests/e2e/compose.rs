@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use integration::{
-    COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose, is_full_run,
+    COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose,
 };
 
 use crate::docker::TIMEOUT;
@@ -148,7 +148,7 @@ fn either_first(lab: &Lab) -> Result<()> {
         up(engine, 2, &late, &[])?;
     }
     serves("late_web", 2)?;
-    for _ in 0..if is_full_run() { 3 } else { 1 } {
+    for _ in 0..3 {
         run(&engines[1], 2, &late, &["down"])?;
         up(&engines[1], 2, &late, &[])?;
         serves("late_web", 2)?;
@@ -216,10 +216,6 @@ fn either_first(lab: &Lab) -> Result<()> {
     let port = &shown["ports"][0];
     ensure!(port["host_ip"] == "127.0.0.1" && port["conflicts"].is_null(), "{shown}");
 
-    // In the default tier, `compose_steps` covers the move from a host-local network.
-    if !is_full_run() {
-        return Ok(());
-    }
     // If the file names no driver and Compose runs first, Compose creates a host-local network.
     let plain = project("plain", 8088, "")?;
     up(&engines[0], 2, &plain, &[])?;
