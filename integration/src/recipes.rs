@@ -13,13 +13,22 @@ use crate::lab::Lab;
 use crate::process::Job;
 use crate::servers::Nginx;
 
-/// Reads a page of `docs/guides` at run time, so that editing it rebuilds no test.
+/// Reads a page at run time, so that editing it rebuilds no test. `path` is relative to the
+/// repository's root.
+///
+/// # Errors
+/// The page cannot be read.
+pub fn read_page(path: &str) -> Result<String> {
+    let path = format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"));
+    fs::read_to_string(&path).context(path)
+}
+
+/// Reads a page of `docs/guides` with [`read_page`].
 ///
 /// # Errors
 /// The page cannot be read.
 pub fn read_guide(name: &str) -> Result<String> {
-    let path = format!("{}/../docs/guides/{name}", env!("CARGO_MANIFEST_DIR"));
-    fs::read_to_string(&path).context(path)
+    read_page(&format!("docs/guides/{name}"))
 }
 
 /// The content of a page's first code block in `language`.

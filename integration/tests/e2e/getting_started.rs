@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use anyhow::{Context, Result, ensure};
+use integration::recipes::read_guide;
 use integration::{
     Engine, Feature, Finished, Lab, Scenario, Sshd, binary, eventually, fetch_compose,
 };
@@ -12,17 +13,6 @@ use crate::docker::TIMEOUT;
 use crate::paths::wire::expect_wire;
 use crate::transcript::{IMPORT_IMAGES, steps};
 
-const INSTALL: &str = include_str!("../../../docs/guides/install.md");
-const FIRST_CLUSTER: &str = include_str!("../../../docs/guides/first-cluster.md");
-const COMPOSE: &str = include_str!("../../../docs/guides/deploy-a-compose-project.md");
-const DEPLOY: &str = include_str!("../../../docs/guides/deploy-a-stack.md");
-const OPERATE: &str = include_str!("../../../docs/guides/operate-a-stack.md");
-const MONITOR: &str = include_str!("../../../docs/guides/monitor.md");
-const REBOOT: &str = include_str!("../../../docs/guides/reboot-and-replace-hosts.md");
-const UPGRADE: &str = include_str!("../../../docs/guides/upgrade.md");
-const BACK_UP: &str = include_str!("../../../docs/guides/back-up-and-restore.md");
-const SECURE: &str = include_str!("../../../docs/guides/secure-a-network.md");
-const TROUBLESHOOT: &str = include_str!("../../../docs/guides/troubleshoot.md");
 /// Causes the faults that the guides diagnose.
 const FAULTS: &str = "On host 2:
 ```console
@@ -74,20 +64,38 @@ fn script(lab: &Lab) -> Result<()> {
 }
 
 fn first_steps(lab: &Lab) -> Result<()> {
-    follow(lab, &[FIRST_CLUSTER, COMPOSE])?;
+    follow_guides(lab, &["first-cluster.md", "deploy-a-compose-project.md"])?;
     expect_wire(lab, "HTTP/1.", false)?;
     nothing_is_left(lab)
 }
 
 fn daily_work(lab: &Lab) -> Result<()> {
-    follow(lab, &[INSTALL, FIRST_CLUSTER, DEPLOY, MONITOR, REBOOT, UPGRADE, BACK_UP, OPERATE])?;
+    let guides = [
+        "install.md",
+        "first-cluster.md",
+        "deploy-a-stack.md",
+        "monitor.md",
+        "reboot-and-replace-hosts.md",
+        "upgrade.md",
+        "back-up-and-restore.md",
+        "operate-a-stack.md",
+    ];
+    follow_guides(lab, &guides)?;
     nothing_is_left(lab)
 }
 
 fn diagnosis(lab: &Lab) -> Result<()> {
-    let (cluster, _) = FIRST_CLUSTER.split_once("## Check the cluster").context("no heading")?;
-    let (secure, debug) = SECURE.split_once("## Debug a policy").context("no heading")?;
-    follow(lab, &[cluster, secure, FAULTS, debug, TROUBLESHOOT])
+    let first_cluster = read_guide("first-cluster.md")?;
+    let security = read_guide("secure-a-network.md")?;
+    let troubleshoot = read_guide("troubleshoot.md")?;
+    let (cluster, _) = first_cluster.split_once("## Check the cluster").context("no heading")?;
+    let (secure, debug) = security.split_once("## Debug a policy").context("no heading")?;
+    follow(lab, &[cluster, secure, FAULTS, debug, &troubleshoot])
+}
+
+fn follow_guides(lab: &Lab, names: &[&str]) -> Result<()> {
+    let pages = names.iter().copied().map(read_guide).collect::<Result<Vec<_>>>()?;
+    follow(lab, &Vec::from_iter(pages.iter().map(String::as_str)))
 }
 
 fn follow(lab: &Lab, pages: &[&str]) -> Result<()> {

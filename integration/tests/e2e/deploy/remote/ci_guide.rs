@@ -3,14 +3,13 @@
 use std::fs;
 
 use anyhow::{Result, bail, ensure};
-use integration::recipes::code_block;
+use integration::recipes::{code_block, read_guide};
 use integration::{Finished, Lab, Laptop, Registry, Scenario};
 
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::images::NATIVE;
 use crate::transcript::check_output;
 
-const GUIDE: &str = include_str!("../../../../../docs/guides/deploy-from-ci.md");
 const REGISTRY: &str = include_str!("../../../../src/programs/registry.py");
 /// `me:ovt-s3cret` in Base64.
 const AUTH: &str = "bWU6b3Z0LXMzY3JldA==";
@@ -26,7 +25,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 fn deploys(lab: &Lab) -> Result<()> {
-    let scripts = GUIDE.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let guide = read_guide("deploy-from-ci.md")?;
+    let scripts = guide.split("```").filter_map(|block| block.strip_prefix("sh\n"));
     let [create_key, deploy] = Vec::from_iter(scripts)[..] else { bail!("expected two scripts") };
     let (mut fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
     let operator = lab.directory().join("operator.pub");
@@ -50,7 +50,7 @@ fn deploys(lab: &Lab) -> Result<()> {
     let mut login_server = laptop.spawn_command(command)?;
     login_server.until("a listening registry", RUN, |log| log.find("listening"))?;
 
-    laptop.write("compose.yaml", code_block(GUIDE, "yaml")?)?;
+    laptop.write("compose.yaml", code_block(&guide, "yaml")?)?;
     laptop.write("compose.override.yaml", OVERRIDE)?;
     let job = |change: &str, flag: &str| -> Result<Finished> {
         let run = laptop.sh(&format!("{VARIABLES}\n{change}\n{} {flag}", deploy.trim_end()))?;
@@ -64,7 +64,7 @@ fn deploys(lab: &Lab) -> Result<()> {
     job("", "--ovt-unknown")?.explains(2, &["--ovt-unknown"])?;
     fleet.has("web", &[0, 0])?;
 
-    check_output(code_block(GUIDE, "text")?, &job("", "")?)?;
+    check_output(code_block(&guide, "text")?, &job("", "")?)?;
     for host in [1, 2] {
         let seen = fleet.exec(host, "web", "echo $VERSION $(busybox cat /run/secrets/*)")?;
         ensure!(seen == "v1 ovt-password", "{seen}");

@@ -1,13 +1,12 @@
 //! The README's quick start, in the order shown, from a laptop to two bare hosts.
 
 use anyhow::Result;
+use integration::recipes::read_page;
 use integration::{BareHost, Feature, Lab, Laptop, Scenario, eventually};
 
 use super::{full, make_release};
 use crate::docker::TIMEOUT;
 use crate::transcript::{IMPORT_IMAGES, steps};
-
-const README: &str = include_str!("../../../../../README.md");
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker, Feature::Ssh]].concat();
@@ -27,7 +26,7 @@ fn follow(lab: &Lab) -> Result<()> {
 
     // Each command has its own shell, so each repeats the earlier exports.
     let mut variables = "unset OVERLAYD_HOST".to_owned();
-    for step in steps(README)? {
+    for step in steps(&read_page("README.md")?)? {
         let script = format!("{variables}\n{}", step.command);
         step.run(|| laptop.sh(&script))?;
         if step.command.starts_with("export ") {

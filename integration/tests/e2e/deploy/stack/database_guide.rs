@@ -6,6 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use integration::recipes::read_guide;
 use integration::{Feature, Finished, Host, Lab, Laptop, Scenario, eventually};
 
 use super::team::shell;
@@ -14,7 +15,6 @@ use crate::deploy::{needs, scenario};
 use crate::services::write;
 use crate::soak::load::{Load, get};
 
-const GUIDE: &str = include_str!("../../../../../docs/guides/run-a-database.md");
 const OVERRIDE: &str = "
 version: '3.9'
 services:
@@ -40,8 +40,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![scenario("stack::the_database_guide_loses_no_row", 4, follow).needs(&all).full_tier()]
 }
 
-fn blocks(language: &str) -> Vec<&'static str> {
-    GUIDE
+fn blocks<'a>(guide: &'a str, language: &str) -> Vec<&'a str> {
+    guide
         .split("```")
         .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
         .collect()
@@ -59,8 +59,8 @@ fn run_as(laptop: &Laptop<'_>, user: &str, script: &str) -> Result<Finished> {
 }
 
 /// Checks the units, and returns the command that systemd would run.
-fn dump_command(host: &Host) -> Result<String> {
-    let [service, timer] = blocks("ini")[..] else { bail!("expected two units") };
+fn dump_command(host: &Host, guide: &str) -> Result<String> {
+    let [service, timer] = blocks(guide, "ini")[..] else { bail!("expected two units") };
     write(host, "shop-dump.service", service)?;
     write(host, "shop-dump.timer", timer)?;
     let findings =
@@ -71,7 +71,9 @@ fn dump_command(host: &Host) -> Result<String> {
 }
 
 fn follow(lab: &Lab) -> Result<()> {
-    let [deploy, migrate, roll_back, restore, relocate, retire, new_password] = blocks("sh")[..]
+    let guide = read_guide("run-a-database.md")?;
+    let [deploy, migrate, roll_back, restore, relocate, retire, new_password] =
+        blocks(&guide, "sh")[..]
     else {
         bail!("expected seven scripts")
     };
@@ -83,7 +85,7 @@ fn follow(lab: &Lab) -> Result<()> {
     write(manager, "app.py", include_str!("../../soak/app.py"))?;
     shell(manager, include_str!("database_guide/images.sh"))?.ok()?;
     let laptop = Laptop::new(lab)?;
-    laptop.write("stack.yml", blocks("yaml")[0])?;
+    laptop.write("stack.yml", blocks(&guide, "yaml")[0])?;
     laptop.write("lab.yml", OVERRIDE)?;
     let pipeline = |script: &str| run_as(&laptop, "ovt-ci", script);
     let operator = |script: &str| run_as(&laptop, "ovt-ops", script)?.ok();
@@ -106,7 +108,7 @@ fn follow(lab: &Lab) -> Result<()> {
     ensure!(refused.code == 1 && refused.stdout.contains("volume move shop_data"), "{refused}");
     load.allow_failures();
     let moved = operator(relocate)?;
-    ensure!(moved.ends_with(blocks("text")[0]), "{moved}");
+    ensure!(moved.ends_with(blocks(&guide, "text")[0]), "{moved}");
     load.forbid_failures();
     operator(retire)?;
     ensure!(fleet.engines[2].docker(&["ps", "-aq"])?.is_empty());
@@ -116,7 +118,7 @@ fn follow(lab: &Lab) -> Result<()> {
     println!("{load}");
     drop(load);
 
-    shell(manager, &format!("{} cat ???.dump >last", dump_command(manager)?))?.ok()?;
+    shell(manager, &format!("{} cat ???.dump >last", dump_command(manager, &guide)?))?.ok()?;
     fs::copy(manager.home().join("last"), laptop.home().join("Mon.dump"))?;
     page("/write/0")?;
     fleet.exec(4, "db", "psql -c 'CREATE TABLE later (id bigint REFERENCES orders)'")?;

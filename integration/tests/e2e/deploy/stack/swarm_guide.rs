@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
+use integration::recipes::read_guide;
 use integration::{
     Feature, HttpClient, Lab, Scenario, eventually, eventually_empty, traefik_binary,
 };
@@ -16,8 +17,6 @@ use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::{needs, scenario};
 use crate::services::write;
 use crate::soak::load::{Load, get};
-
-const GUIDE: &str = include_str!("../../../../../docs/guides/migrate-from-swarm.md");
 
 const EDGE: &str = r#"
 version: "3.9"
@@ -78,7 +77,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 fn follow(lab: &Lab) -> Result<()> {
-    let blocks = Vec::from_iter(GUIDE.split("```").filter_map(|block| block.strip_prefix("sh\n")));
+    let guide = read_guide("migrate-from-swarm.md")?;
+    let blocks = Vec::from_iter(guide.split("```").filter_map(|block| block.strip_prefix("sh\n")));
     let [import, prepare, switch, go_back] = blocks[..] else { bail!("expected four scripts") };
     let fleet = Fleet::start(lab)?;
     start_swarm(&fleet)?;
@@ -88,7 +88,7 @@ fn follow(lab: &Lab) -> Result<()> {
 
     let before = run(lab, SWARM_STATE)?;
     let imported = run(lab, import)?;
-    let shown = GUIDE.split("```").find_map(|block| block.strip_prefix("text\n"));
+    let shown = guide.split("```").find_map(|block| block.strip_prefix("text\n"));
     ensure!(shown == Some(&imported), "the guide shows another output than:\n{imported}");
     run(lab, prepare)?;
     ensure!(run(lab, SWARM_STATE)? == before, "the Swarm has changed");

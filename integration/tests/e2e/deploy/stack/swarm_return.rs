@@ -1,6 +1,7 @@
 //! What follows a move from Swarm: the way back, a second move, and a manager that missed the move.
 
 use anyhow::{Context, Result, ensure};
+use integration::recipes::read_page;
 use integration::{Lab, Laptop, Scenario, eventually_empty, eventually_equals};
 
 use super::HEADER;
@@ -9,8 +10,6 @@ use super::team::{shell, state_files};
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
 use crate::services::write;
-
-const REFERENCE: &str = include_str!("../../../../../docs/reference/swarm-migration.md");
 
 /// Each start appends a line to a named and to an anonymous volume.
 const SHOP: &str = r#"
@@ -58,7 +57,8 @@ fn back_and_forth(lab: &Lab) -> Result<()> {
 
     let listing = overlayd("volume ls")?;
     let anonymous = listing.split_whitespace().find(|word| word.len() == 64);
-    let example = REFERENCE.split("```").find_map(|block| block.strip_prefix("yaml\n"));
+    let reference = read_page("docs/reference/swarm-migration.md")?;
+    let example = reference.split("```").find_map(|block| block.strip_prefix("yaml\n"));
     let back = (example.context("the reference has no stack file")?)
         .replace("node.hostname == h3", "node.labels.db == true")
         .replace("NAME_OF_THE_ANONYMOUS_VOLUME", anonymous.with_context(|| listing.clone())?);
