@@ -2,9 +2,17 @@
 //! clock steps and full disks. Endpoints and backends start and stop meanwhile. No address may be
 //! allocated twice, and after a quiet period the cluster must match a [model](model).
 //!
-//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh --suite dataplane chaos` replays a seed. With
-//! `OVERLAYD_CHAOS_MINUTES=120`, the test continues with the following seeds for 120 minutes.
-//! `OVERLAYD_CHAOS_HOSTS` sets the number of hosts, from 3 to 7 (default 4).
+//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh --suite dataplane chaos` replays one seed. The
+//! default is seeds 1 to 6. `OVERLAYD_CHAOS_HOSTS` sets the number of hosts, from 3 to 7 (default 4).
+//!
+//! With `OVERLAYD_CHAOS_MINUTES`, the test continues with the following seeds for that long. nextest
+//! kills a test after 15 minutes, so start a long run with cargo, as root:
+//!
+//! ```sh
+//! cargo build --locked --workspace --bins --test e2e
+//! OVERLAYD_TEST_FULL=1 OVERLAYD_CHAOS_MINUTES=120 \
+//!     cargo test --locked --workspace --test e2e -- chaos::the_cluster_matches
+//! ```
 
 mod model;
 mod world;
@@ -32,9 +40,10 @@ fn given(name: &str) -> Option<u64> {
 }
 
 fn chaos(lab: &Lab) -> Result<()> {
-    let first = given("OVERLAYD_CHAOS_SEED").unwrap_or(1);
+    let given_seed = given("OVERLAYD_CHAOS_SEED");
+    let first = given_seed.unwrap_or(1);
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
-    let min_rounds = 6;
+    let min_rounds = if given_seed.is_some() { 1 } else { 6 };
     let begun = Instant::now();
     // Mix fast-path and bridge-path hosts, unless `OVERLAYD_TEST_FAST_PATH` selects one path.
     if std::env::var_os("OVERLAYD_TEST_FAST_PATH").is_none() {
