@@ -177,6 +177,20 @@ mod tests {
         assert_eq!(count([1; 2000]), 4096);
     }
 
+    /// Checks the quotas, because a whole assignment of this size computes millions of scores.
+    #[test]
+    fn at_most_4096_backends_get_a_slot() {
+        for backends in [4096, 4097, 5000] {
+            let mut candidates: Vec<_> = (0..backends)
+                .map(|hash| Candidate { key: &(), weight: 1, hash, left: 0 })
+                .collect();
+            let slots = count(candidates.iter().map(|candidate| candidate.weight));
+            fill_quotas(slots, &mut candidates);
+            let served = candidates.iter().filter(|candidate| candidate.left > 0).count();
+            assert_eq!(served, 4096, "{backends} backends");
+        }
+    }
+
     #[test]
     fn no_slots_are_assigned_without_weights() {
         assert!(assign("s", 16, &BTreeMap::from([("a", 0)])).is_empty());

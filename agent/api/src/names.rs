@@ -97,12 +97,25 @@ mod tests {
     }
 
     #[test]
+    fn an_endpoint_name_has_at_most_200_characters_and_63_between_dots() {
+        let label = "a".repeat(63);
+        let longest = format!("{label}.{label}.{label}.{}", "a".repeat(8));
+        assert_eq!(longest.len(), 200);
+        for name in [label, longest] {
+            assert_eq!(check_name("an endpoint", &name), Ok(()));
+            let too_long = format!("{name}a");
+            assert!(check_name("an endpoint", &too_long).is_err(), "{too_long}");
+            assert_eq!(resolvable_alias(&too_long), None);
+        }
+    }
+
+    #[test]
     fn network_names_are_as_docker_spells_them() {
-        for good in ["Proxy", "shop_BackEnd", "-net", "net-", "a..b", ".a", &"a".repeat(MAX_NAME)] {
+        for good in ["Proxy", "shop_BackEnd", "-net", "net-", "a..b", ".a", &"a".repeat(240)] {
             assert_eq!(check_network_name(good), Ok(()));
         }
         // The Kelvin sign lower-cases to an ASCII `k`.
-        for bad in ["", "a b", "a/b", "$(a)", "\u{212a}", &"a".repeat(MAX_NAME + 1)] {
+        for bad in ["", "a b", "a/b", "$(a)", "\u{212a}", &"a".repeat(241)] {
             assert_eq!(check_network_name(bad).expect_err(bad).code, "bad_name");
         }
     }

@@ -122,6 +122,20 @@ mod tests {
     }
 
     #[test]
+    fn an_answer_is_cached_for_at_most_one_day() {
+        let mut message = Message::response(1, OpCode::Query);
+        let address = RData::A(A::new(192, 0, 2, 7));
+        message.add_answer(Record::from_rdata(Name::root(), 7 * 86_400, address));
+        let reply = message.to_vec().unwrap();
+        let outcome = decode(&reply, &query(1).question).unwrap();
+        let mut cache = Cache::default();
+        let now = Instant::now();
+        cache.insert(&query(1), reply.into(), &outcome, now);
+        assert!(cache.get(&query(1), now + Duration::from_secs(86_399)).is_some());
+        assert!(cache.get(&query(1), now + Duration::from_secs(86_400)).is_none());
+    }
+
+    #[test]
     fn the_soa_sets_the_lifetime_of_a_negative_answer() {
         let mut outcome = Outcome::code(ResponseCode::NXDomain);
         assert_eq!(ttl_seconds(&outcome), None);

@@ -206,6 +206,8 @@ const RECHECK: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
+    use std::iter::from_fn;
+
     use super::*;
 
     fn servers(forwarder: &Forwarder, now: Instant) -> Servers {
@@ -228,6 +230,21 @@ mod tests {
         assert_eq!(found.len(), 1);
         let again = servers(&forwarder, start + 3 * RECHECK);
         assert!(Arc::ptr_eq(&found, &again), "and so the cache is kept");
+    }
+
+    #[test]
+    fn queries_in_flight_and_connections_are_limited_per_sandbox_and_per_host() {
+        let forwarder = Forwarder::with_resolv_conf("/nonexistent/resolv.conf".into());
+        for pool in [&forwarder.in_flight, &forwarder.connections] {
+            let mut held = Vec::new();
+            // The first four use their 16 reserved slots, and so leave 64 of the host's to the fifth.
+            for limit in [1024, 1024, 1024, 1024, 64 + 16, 16] {
+                let quota = pool.quota();
+                let before = held.len();
+                held.extend(from_fn(|| quota.try_acquire()));
+                assert_eq!(held.len() - before, limit);
+            }
+        }
     }
 
     #[tokio::test]

@@ -221,13 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded_and_keeps_the_recent_addresses() {
+    fn the_table_is_bounded_and_keeps_the_last_512_addresses() {
         let names = ResolvedNames::default();
         for n in 0..5 * GENERATION {
             resolve(&names, &[b"example"], address(n));
-            assert!(name_of(&names, address(n.saturating_sub(GENERATION - 1))).is_some(), "{n}");
+            assert!(name_of(&names, address(n.saturating_sub(511))).is_some(), "{n}");
             let table = names.0.lock();
-            assert!(table.current.len() + table.previous.len() < 2 * GENERATION);
+            assert!(table.current.len() + table.previous.len() < 2 * 512);
         }
         assert_eq!(name_of(&names, address(0)), None);
     }

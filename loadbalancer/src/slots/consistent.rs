@@ -98,6 +98,19 @@ mod tests {
     }
 
     #[test]
+    fn buckets_follow_the_published_ports_and_split_for_further_backends() {
+        for (ports, count, backends) in
+            [(0, 1024, 128), (8, 1024, 128), (9, 256, 32), (64, 256, 32), (65, 64, 8)]
+        {
+            assert_eq!(buckets(base(ports), 2), count, "{ports} ports");
+            assert_eq!(buckets(base(ports), backends), count, "{ports} ports");
+            // One bucket becomes four.
+            assert_eq!(buckets(base(ports), backends + 1), count + 3, "{ports} ports");
+            assert_eq!(buckets(base(ports), 5000), 4096, "{ports} ports");
+        }
+    }
+
+    #[test]
     fn shares_follow_the_weights() {
         let backends = BTreeMap::from([("a", 1), ("b", 19), ("c", 0)]);
         let owners = (0..20).flat_map(|seed| assign(&seed.to_string(), MOST, &backends));

@@ -538,7 +538,7 @@ mod tests {
         let mut spec = ServiceSpec::new("web");
         spec.links = [("a b".into(), "db".into()), ("db".into(), String::new())].into();
         assert_eq!(fields(&spec), ["links", "links"]);
-        spec.links = (0..MAX_ENTRIES).map(|n| (format!("db{n}"), "db".into())).collect();
+        spec.links = (0..256).map(|n| (format!("db{n}"), "db".into())).collect();
         assert_eq!((spec.check(), is_bounded(&spec)), (Ok(()), true));
         spec.links.insert("more".into(), "db".into());
         assert_eq!((spec.check(), is_bounded(&spec)), (Err(vec![SpecError::TooManyLinks]), false));
@@ -681,11 +681,11 @@ mod tests {
 
     #[test]
     fn services_and_projects_take_the_names_that_compose_allows() {
-        for good in ["web", "a_b-c.d1", "-a", "a-", "a..b", ".a", &"a".repeat(MAX_NAME)] {
+        for good in ["web", "a_b-c.d1", "-a", "a-", "a..b", ".a", &"a".repeat(240)] {
             let project = Some(good.replace('.', "_"));
             assert_eq!(ServiceSpec { project, ..ServiceSpec::new(good) }.check(), Ok(()));
         }
-        for bad in ["", "Web", "a b", "a/b", "ä", &"a".repeat(MAX_NAME + 1)] {
+        for bad in ["", "Web", "a b", "a/b", "ä", &"a".repeat(241)] {
             assert!(!check_name(bad) && !is_project_name(bad), "{bad}");
         }
         assert_eq!(fields(&ServiceSpec::new("tasks.web")), ["name"]);

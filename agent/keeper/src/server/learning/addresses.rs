@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_superseded_address_expires() {
+    fn only_a_superseded_address_expires_an_hour_after_its_ttl() {
         let (mut learned, now) = (listing(&[("*.test", 1)]), Instant::now());
         for (name, at) in
             [("a.test", ip(1)), ("a.test", ip(2)), ("a.test", ipv6(1)), ("b.test", ip(3))]
@@ -317,10 +317,29 @@ mod tests {
             learned.learn(&answer(name, [at]), now);
             assert_eq!(learned.take_change().expect("a change").added, [((at, None), 1)]);
         }
-        learned.expire(now + GRACE);
+        learned.expire(now + TTL + Duration::from_secs(3599));
         assert!(learned.take_change().is_none());
-        learned.expire(now + GRACE * 100);
+        learned.expire(now + TTL + Duration::from_secs(3600));
         assert_eq!(learned.take_change().expect("a change").removed, [((ip(1), None), 1)]);
+        learned.expire(now + GRACE * 100);
+        assert!(learned.take_change().is_none());
+    }
+
+    #[test]
+    fn an_answer_admits_no_loopback_link_local_multicast_or_metadata_address() {
+        let mut learned = listing(&[("a.test", 1)]);
+        let denied = [
+            "127.0.0.1",
+            "::1",
+            "169.254.169.254",
+            "fe80::1",
+            "224.0.0.1",
+            "ff02::1",
+            "fd00:ec2::254",
+        ];
+        let denied = denied.map(|text| text.parse::<IpAddr>().expect("an address"));
+        learned.learn(&answer("a.test", denied.into_iter().chain([ip(1)])), Instant::now());
+        assert_eq!(Vec::from_iter(learned.servers()), [((ip(1), None), 1)]);
     }
 
     #[test]
@@ -346,7 +365,7 @@ mod tests {
             assert!(addresses.into_iter().all(|at| learned.servers.contains_key(&(at, None))));
             assert!(!learned.is_full(now));
         }
-        assert_eq!(learned.servers.len(), MAX_SERVERS);
+        assert_eq!(learned.servers.len(), 4096);
         assert!(learned.servers.contains_key(&(ip(0), None)));
     }
 
@@ -372,7 +391,7 @@ mod tests {
         let lease = |number| (format!("n{number}.test").into(), ip(1), Lease::new(now, TTL));
         let mut learned = LearnedAddresses::new(filter, (0..=MAX_LEASES).map(lease).collect(), now);
         learned.learn(&answer("new.test", [ip(1)]), now);
-        assert_eq!((learned.lease_count(), learned.is_full(now)), (MAX_LEASES, true));
+        assert_eq!((learned.lease_count(), learned.is_full(now)), (8192, true));
     }
 
     #[test]
