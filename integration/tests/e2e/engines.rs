@@ -26,9 +26,10 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("engines::podman_with_netavark", 2, |lab| podmans(lab, Backend::Netavark))
             .needs(&needs(Feature::Netavark)),
         Scenario::new("engines::lists_restrict_podman", 2, lists::podman)
-            .needs(&needs(Feature::Podman))
-            .full_tier(),
-        Scenario::new("engines::containerd", 2, containerds).needs(&needs(Feature::Docker)),
+            .needs(&needs(Feature::Podman)),
+        Scenario::new("engines::containerd", 2, containerds)
+            .full_tier()
+            .needs(&needs(Feature::Docker)),
     ]
 }
 

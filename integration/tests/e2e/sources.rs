@@ -19,8 +19,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("sources::policy_restricts_only_a_containers_own_port", 1, own_port),
         scenario("sources::a_service_and_its_containers_share_their_lists", 1, shared_lists),
         Scenario::new("sources::docker_port_is_never_open", 1, docker)
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
-            .full_tier(),
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
     ]
 }
 

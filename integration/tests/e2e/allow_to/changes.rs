@@ -126,7 +126,7 @@ fn while_connecting(
 /// The client runs on the last host. With a second host, the events include a partition.
 pub(super) fn survival(lab: &Lab) -> Result<()> {
     let records: String = (1..=30).map(|n| format!("n{n}.pool.test A 198.19.1.{n}\n")).collect();
-    let (site, host) = (Site::start(lab, &records)?, lab.host(lab.hosts().len()));
+    let (site, host) = (Site::start(lab, &records)?, lab.host(2));
     site.overlayd("network create app")?;
     // With 256 ports each, 16 addresses reach the bound.
     site.allow("client", "api.test:80 *.pool.test:1-256 198.19.0.1")?;
@@ -164,9 +164,7 @@ pub(super) fn survival(lab: &Lab) -> Result<()> {
     host.start_agent(&[])?;
     check("restarting both")?;
 
-    if lab.hosts().len() > 1 {
-        while_partitioned(lab, || check("a partition"))?;
-    }
+    while_partitioned(lab, || check("a partition"))?;
 
     site.overlayd("policy isolate app")?;
     site.settle()?;
