@@ -20,19 +20,12 @@ need wg wireguard-tools
 # Servers and clients as users have them.
 need iperf3 iperf3
 need nginx nginx-light
-need haproxy haproxy
 need wrk wrk
 need ssh openssh-client
 need rsync rsync
 # Debian keeps the server's programs out of the path.
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing_packages+=(postgresql)
 need redis-server redis-server
-need etcd etcd-server
-# Issues certificates.
-need pebble pebble
-need openssl openssl
-# Reads metrics.
-[ -d /usr/lib/python3/dist-packages/prometheus_client ] || missing_packages+=(python3-prometheus-client)
 # Has the kernel answer late.
 need strace strace
 # Finds its peers by multicast.
@@ -49,6 +42,14 @@ if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     # Shows the dashboard.
     need chromium chromium
     need chromedriver chromium-driver
+    # Servers of the guides and the replicated services.
+    need haproxy haproxy
+    need etcd etcd-server
+    # Issues certificates.
+    need pebble pebble
+    need openssl openssl
+    # Reads metrics.
+    [ -d /usr/lib/python3/dist-packages/prometheus_client ] || missing_packages+=(python3-prometheus-client)
     # A full disk.
     need mkfs.ext4 e2fsprogs
 fi

@@ -131,7 +131,7 @@ run_suite() {
 # Runs a script that downloads a program. Without the program, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
 optional() { [ "$(id -u)" -ne 0 ] || "$1" >/dev/null || true; }
 
-programs() { . integration/programs.sh && install_missing && optional integration/traefik.sh && optional integration/sshd.sh; }
+programs() { . integration/programs.sh && install_missing && optional integration/sshd.sh; }
 
 stage "packages for the build" install_missing
 trap wait EXIT
@@ -142,6 +142,7 @@ stage "build" cargo test --locked --workspace --lib --bins --tests --no-run --qu
 wait "$installing"
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     stage "Docker 28" optional integration/docker.sh
+    stage "Traefik" optional integration/traefik.sh
     stage "programs for the recipes" optional integration/recipes.sh
 fi
 # The tests start Python thousands of times, and a version manager's shim takes several times as long as the interpreter.
