@@ -35,8 +35,8 @@ pub struct Peer {
     /// The endpoints to try, in order. After a handshake the tunnel follows the peer's source
     /// address. If this is empty, the peer must initiate.
     pub endpoints: Vec<SocketAddr>,
-    /// Where the peer was last heard from. A new tunnel tries this address before `endpoints`, and
-    /// so does one whose `endpoints` have changed.
+    /// Where an earlier engine last heard from the peer. A new tunnel tries this address before
+    /// `endpoints`, and an existing tunnel ignores it.
     pub last_endpoint: Option<SocketAddr>,
 }
 

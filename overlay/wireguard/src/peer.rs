@@ -37,14 +37,14 @@ impl PeerTunnel {
         let secret = identity.own.secret.clone();
         let limiter = identity.limiter.clone();
         let tunnel = Tunn::new(secret, peer.key, None, Some(KEEPALIVE), number, Some(limiter));
-        let endpoint = initial_endpoint(&peer);
+        let endpoint = peer.last_endpoint.or(peer.endpoints.first().copied());
         Self { endpoint, peer, local_key: identity.public, tunnel, has_queued: false }
     }
 
     /// Updates the peer's configuration.
     pub(crate) fn set(&mut self, peer: Peer) {
         if !peer.endpoints.is_empty() && peer.endpoints != self.peer.endpoints {
-            self.endpoint = initial_endpoint(&peer);
+            self.endpoint = peer.endpoints.first().copied();
         }
         self.peer = peer;
     }
@@ -184,11 +184,6 @@ impl PeerTunnel {
         let endpoint = self.endpoint;
         Tunnel { endpoint, handshake, sent: sent as u64, received: received as u64 }
     }
-}
-
-/// The address to try first.
-fn initial_endpoint(peer: &Peer) -> Option<SocketAddr> {
-    peer.last_endpoint.or(peer.endpoints.first().copied())
 }
 
 /// Whether this is a transport data message, and not a handshake message.

@@ -44,6 +44,9 @@ impl RoamedEndpoints {
 
     /// The address that `peer` last had, unless its configured endpoints have been replaced since.
     /// A first configured endpoint, such as the hub's relay for a peer behind NAT, replaces nothing.
+    ///
+    /// Only a new tunnel uses the address, and leaves it after one handshake timeout. A running tunnel
+    /// would keep a dead one until its session expires, so it moves to any new endpoint.
     pub(super) fn get(&self, peer: &Peer) -> Option<SocketAddr> {
         let roamed = self.peers.get(&peer.id)?;
         let is_valid = peer.endpoints.is_empty()
