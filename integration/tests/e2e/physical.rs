@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use integration::{
-    Engine, Feature, Host, Lab, Scenario, eventually, eventually_contains, eventually_empty,
-    eventually_equals,
+    Engine, Feature, Host, Lab, Sandbox, Scenario, eventually, eventually_contains,
+    eventually_empty, eventually_equals,
 };
 
 use crate::docker::learns;
@@ -80,17 +80,8 @@ fn macvlan(lab: &Lab) -> Result<()> {
     let tunnels = all.iter().filter(|ns| ns.path().to_string_lossy().contains("/net-")).count();
     ensure!(tunnels == 0, "{all:?}");
 
-    // Service VIPs work on a physical network.
-    let site = "services: {site: {image: none, networks: [lan], x-overlayd: {select: {name: web}}}}\n\
-                networks: {lan: {external: true}}\n";
-    fs::write(h1.home().join("site.yaml"), site)?;
-    h1.overlayd(&["apply", "-f", "site.yaml", "-p", "shop"])?.ok()?;
-    eventually("the service answers", SOON, || {
-        let found = far.resolve("site", 4)?;
-        ensure!(found.len() == 1 && found[0] != web.v4(), "{found:?}");
-        ensure!(far.curl("http://site/")? == "hello from h2\n");
-        Ok(())
-    })?;
+    expect_vip(h1, "web", &web, &far)?;
+    ensure!(far.curl("http://site/")? == "hello from h2\n");
 
     // Endpoints keep working without their agent, which adopts them after a restart.
     h2.kill_agent()?;
@@ -321,6 +312,7 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     let a = h1.run("lan", "a", &["sleep", "3600"])?;
     let b = h2.run("lan", "b", &["sleep", "3600"])?;
     ensure!(vlans(h1)? == ["eth0.40", "eth0.30"] && vlans(h2)? == ["eth0.30"]);
+    expect_vip(h1, "b", &b, &a)?;
     for _ in 0..2 {
         eventually("they reach each other by name", SOON, || {
             a.ping("b").and_then(|()| b.ping("a"))
@@ -339,6 +331,19 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     })?;
     in_sync(h1)?;
     in_sync(h2)
+}
+
+/// Makes the endpoint `name` of `lan` the backend of a service `site`, whose VIP `client` reaches.
+fn expect_vip(host: &Host, name: &str, backend: &Sandbox, client: &Sandbox) -> Result<()> {
+    let site = "services: {site: {image: none, networks: [lan], x-overlayd: {select: {name: NAME}}}}\n\
+                networks: {lan: {external: true}}\n";
+    fs::write(host.home().join("site.yaml"), site.replace("NAME", name))?;
+    host.overlayd(&["apply", "-f", "site.yaml", "-p", "shop"])?.ok()?;
+    eventually("the VIP responds", SOON, || {
+        let found = client.resolve("site", 4)?;
+        ensure!(found.len() == 1 && found[0] != backend.v4(), "{found:?}");
+        client.ping(&found[0])
+    })
 }
 
 /// Runs the VLAN and ipvlan test in a guest, for kernels that lack both. Then tests the fast path
