@@ -1,6 +1,7 @@
 #!/bin/bash
 # Type-checks the client for macOS, on Linux. Linking and running it need a Mac.
 # If rustc lacks the target's standard library, a toolchain that has it comes from conda-forge, into target/macos.
+# Exits with 77 if no such toolchain can be downloaded.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 triple=aarch64-apple-darwin
@@ -8,17 +9,21 @@ rust_version=1.100
 root=$(realpath -m "${CARGO_TARGET_DIR:-target}")/macos
 toolchain=$root/rust-$rust_version
 
+# Usage: ignore REASON
+ignore() {
+    echo "ignored: $1. To check the client for macOS, run: rustup target add $triple" >&2
+    exit 77
+}
+
 download_toolchain() {
-    if ! command -v micromamba >/dev/null; then
-        echo "cannot download Rust for macOS without micromamba. Install it, or run: rustup target add $triple" >&2
-        exit 1
-    fi
+    command -v micromamba >/dev/null || ignore "micromamba is not installed"
     # The directory appears only when it is complete.
     work=$(mktemp -d "$toolchain.XXXXXX")
     trap 'rm -rf "$work"' EXIT
     # The dependencies would add a second C compiler.
     micromamba create --yes --quiet --no-deps --prefix "$work/root" --override-channels --channel conda-forge \
-        "rust=$rust_version" "rust-std-$triple=$rust_version" "rust-std-$(rustc --print host-tuple)=$rust_version" >&2
+        "rust=$rust_version" "rust-std-$triple=$rust_version" "rust-std-$(rustc --print host-tuple)=$rust_version" >&2 ||
+        ignore "cannot download Rust $rust_version for $triple from conda-forge"
     mv "$work/root" "$toolchain"
 }
 

@@ -110,6 +110,9 @@ cores() {
 
 docs() { RUSTDOC="$PWD/.ci/rustdoc" cargo test --locked --workspace --doc --quiet; }
 
+# The script says why it is ignored.
+client_for_macos() { integration/check-macos.sh || [ $? -eq 77 ]; }
+
 # What the full tier checks beside the tests.
 other_checks() {
     stage "docs and their examples" docs
@@ -117,7 +120,7 @@ other_checks() {
     # These two import all the others. Their features differ from the tests', so every dependency is checked again.
     stage "cores without features" cargo check --locked --package desired --package requests --lib
     stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief
-    stage "client for macOS" integration/check-macos.sh
+    stage "client for macOS" client_for_macos
 }
 
 run_suite() {
