@@ -6,7 +6,7 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use integration::{
-    COMPOSE, Engine, Feature, Lab, Scenario, binary, eventually, eventually_equals, fetch_compose,
+    Engine, Feature, Lab, Scenario, binary, eventually, eventually_equals, fetch_compose,
 };
 use serde_json::Value;
 
@@ -26,6 +26,7 @@ fn all(lab: &Lab) -> Result<()> {
     let engines = at_once(lab.hosts(), Engine::start)?;
     lab.form_cluster()?;
     fetch_compose(lab)?;
+    engines.iter().try_for_each(Engine::install_client)?;
     images(lab, &engines)?;
     let hosts = Hosts { lab, engines: &engines };
     voting(&hosts).context("voting")?;
@@ -171,14 +172,13 @@ impl Hosts<'_> {
         let mut apply = manager.command(binary()?);
         apply.current_dir(&directory).args(["apply", "-f", "compose.yaml"]);
         let applied = manager.spawn_command(apply)?.wait(TIMEOUT)?;
-        let next = applied.stderr.lines().last().with_context(|| format!("{applied}"))?;
+        let mut commands = applied.stderr.lines().filter_map(|line| line.strip_prefix("    "));
+        let next = commands.next_back().with_context(|| format!("{applied}"))?;
         let mut all = places.concat();
         all.sort_unstable();
         all.dedup();
-        let compose = next
-            .trim()
-            .strip_prefix("docker compose ")
-            .and_then(|words| words.strip_suffix(&all.join(" ")))
+        let printed = next
+            .strip_suffix(&all.join(" "))
             .with_context(|| format!("no command that starts {all:?}: {applied}"))?;
 
         let mut jobs = Vec::new();
@@ -190,9 +190,13 @@ impl Hosts<'_> {
                 }
             }
             if !services.is_empty() {
-                let mut command = engine.host.command(COMPOSE);
-                command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
-                command.current_dir(&directory).args(compose.split_whitespace()).args(services);
+                let script = format!(r#"overlayd() {{ "$0" "$@"; }}; {printed} "$@""#);
+                let mut command = engine.host.command("sh");
+                command
+                    .current_dir(&directory)
+                    .args(["-ec", &script])
+                    .arg(binary()?)
+                    .args(services);
                 jobs.push(engine.host.spawn_command(command)?);
             }
         }
