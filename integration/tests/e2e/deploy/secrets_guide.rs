@@ -53,11 +53,13 @@ fn stack_deploy(lab: &Lab) -> Result<()> {
     let [password, old_key, new_key] = deploy_and_change(&fleet, &checkout, "stack deploy", 1)?;
 
     checkout.sh("rm -r .config/sops; overlayd stack rollback shop")?.ok()?;
-    is_delivered(&fleet, "web", "api_key", &old_key)?;
+    // A rollback keeps the current value of a secret.
+    is_delivered(&fleet, "web", "api_key", &new_key)?;
     // Scaling keeps the previous version, and so its secrets.
     for replicas in [2, 3] {
         checkout.sh(&format!("overlayd service scale shop_worker={replicas}"))?.ok()?;
-        has_copies(&fleet, &new_key, &[], 1)?;
+        has_copies(&fleet, &old_key, &[], 1)?;
+        has_copies(&fleet, &new_key, &[("web", "api_key")], 2)?;
     }
     checkout.sh("overlayd stack rm shop")?.ok()?;
     [password, old_key, new_key].iter().try_for_each(|token| has_copies(&fleet, token, &[], 0))
