@@ -191,7 +191,7 @@ impl Prober {
                     }
                 }
             }
-            self.publish_detours(detours.update(now, &down_peers));
+            self.publish_detours(&state, detours.update(now, &down_peers));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
                 next = next.min(next_traffic_poll);
@@ -239,8 +239,15 @@ impl Prober {
         }
     }
 
-    fn publish_detours(&self, detours: BTreeSet<NodeId>) {
-        if self.unreachable.borrow().detours != detours {
+    fn publish_detours(&self, state: &ClusterState, detours: BTreeSet<NodeId>) {
+        let before = self.unreachable.borrow().detours.clone();
+        if before != detours {
+            for peer in detours.difference(&before) {
+                info!(peer = %state.node_name(*peer), "the tunnel to this peer moves to the hub");
+            }
+            for peer in before.difference(&detours) {
+                info!(peer = %state.node_name(*peer), "the tunnel to this peer tries its direct path");
+            }
             self.unreachable.send_modify(|current| Arc::make_mut(current).detours = detours);
             self.save();
         }
