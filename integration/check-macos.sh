@@ -1,7 +1,7 @@
 #!/bin/bash
 # Type-checks the client for macOS, on Linux. Linking and running it need a Mac.
 # If rustc lacks the target's standard library, a toolchain that has it comes from conda-forge, into target/macos.
-# Exits with 77 if no such toolchain can be downloaded.
+# Exits with 77 if micromamba or that toolchain does not exist.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 triple=aarch64-apple-darwin
@@ -17,13 +17,14 @@ ignore() {
 
 download_toolchain() {
     command -v micromamba >/dev/null || ignore "micromamba is not installed"
+    found=$(micromamba search --override-channels --channel conda-forge "rust-std-$triple=$rust_version" 2>&1)
+    if [[ $found == *"No entries matching"* ]]; then ignore "conda-forge has no Rust $rust_version for $triple"; fi
     # The directory appears only when it is complete.
     work=$(mktemp -d "$toolchain.XXXXXX")
     trap 'rm -rf "$work"' EXIT
     # The dependencies would add a second C compiler.
     micromamba create --yes --quiet --no-deps --prefix "$work/root" --override-channels --channel conda-forge \
-        "rust=$rust_version" "rust-std-$triple=$rust_version" "rust-std-$(rustc --print host-tuple)=$rust_version" >&2 ||
-        ignore "cannot download Rust $rust_version for $triple from conda-forge"
+        "rust=$rust_version" "rust-std-$triple=$rust_version" "rust-std-$(rustc --print host-tuple)=$rust_version" >&2
     mv "$work/root" "$toolchain"
 }
 
