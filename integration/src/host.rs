@@ -228,6 +228,18 @@ impl Host {
         command
     }
 
+    /// Builds a command for a shell script in which `overlayd` is this host's binary. Further
+    /// arguments are the script's `$@`.
+    ///
+    /// # Errors
+    /// There is no binary.
+    pub fn script(&self, script: &str) -> Result<Command> {
+        let mut command = self.command("sh");
+        command.args(["-ec", &format!("overlayd() {{ \"$0\" \"$@\"; }}\n{script}")]);
+        command.arg(self.binary()?);
+        Ok(command)
+    }
+
     /// Runs a command on this host and returns its stdout.
     ///
     /// # Errors

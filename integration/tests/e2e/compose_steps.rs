@@ -79,8 +79,5 @@ fn run(lab: &Lab) -> Result<()> {
 
 /// Runs a script of `docker` and `overlayd` commands in the directory of the Compose file.
 fn shell(host: &Host, script: &str) -> Result<()> {
-    let mut command = host.command("sh");
-    command.args(["-ec", &format!("overlayd() {{ \"$0\" \"$@\"; }}\n{script}")]);
-    command.arg(integration::binary()?);
-    host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
+    host.spawn_command(host.script(script)?)?.wait(TIMEOUT)?.ok().map(drop)
 }

@@ -190,13 +190,8 @@ impl Hosts<'_> {
                 }
             }
             if !services.is_empty() {
-                let script = format!(r#"overlayd() {{ "$0" "$@"; }}; {printed} "$@""#);
-                let mut command = engine.host.command("sh");
-                command
-                    .current_dir(&directory)
-                    .args(["-ec", &script])
-                    .arg(binary()?)
-                    .args(services);
+                let mut command = engine.host.script(&format!(r#"{printed} "$@""#))?;
+                command.current_dir(&directory).args(services);
                 jobs.push(engine.host.spawn_command(command)?);
             }
         }
