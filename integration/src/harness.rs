@@ -110,7 +110,13 @@ impl Scenario {
         });
         result.map_err(|error| match lab.capture(&self.name) {
             Ok(place) => error.context(format!("captures are in {}", place.display())),
-            Err(failure) => error.context(format!("captures could not be saved: {failure:#}")),
+            // A guest's files are read-only.
+            Err(failure) => {
+                for host in lab.hosts() {
+                    eprintln!("{}'s agent:\n{}", host.name(), host.agent_log().unwrap_or_default());
+                }
+                error.context(format!("captures could not be saved: {failure:#}"))
+            }
         })
     }
 }

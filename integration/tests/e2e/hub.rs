@@ -316,13 +316,12 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
         let link = host.namespace().ip(&["-d", "link", "show", "ov-hub"])?;
         ensure!(link.contains("wireguard"), "{link}");
     }
-    // A slow first handshake starts a detour through the hub, and its end can lose a datagram.
+    // A tunnel that is down for 7 s moves to the hub. Each change of path can lose a datagram.
     expect_relayed(h2, &["h3"])?;
     expect_relayed(lab.host(3), &["h2"])?;
     expect_healthy(lab)?;
     expect_published(lab)?;
-    // A guest cannot save the captures of a failure.
-    endpoints.every_size_passes().with_context(|| h2.agent_log().unwrap_or_default())?;
+    endpoints.every_size_passes()?;
     home.renumber(lab, "192.0.2.102")?;
     endpoints.expect_all_pairs("with a new public address")?;
 
