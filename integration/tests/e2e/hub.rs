@@ -158,7 +158,7 @@ fn six_hosts(lab: &Lab) -> Result<()> {
     })?;
     ensure!(!is_on_the_wire(lab, PRIVATE)?, "the capture has cleartext of a host behind NAT");
 
-    endpoints.every_size_passes()?;
+    endpoints.every_size_passes(lab)?;
     expect_published(lab)?;
     for site in &sites {
         ensure!(!site.has_sent_vxlan()?, "VXLAN has left a site");
@@ -185,7 +185,7 @@ fn broken_path(lab: &Lab) -> Result<()> {
     survive("a broken path")?;
     expect_relayed(h2, &["h3"])?;
     expect_relayed(h3, &["h2"])?;
-    endpoints.every_size_passes()?;
+    endpoints.every_size_passes(lab)?;
 
     lab.heal()?;
     expect_relayed(h2, &[])?;
@@ -316,12 +316,11 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
         let link = host.namespace().ip(&["-d", "link", "show", "ov-hub"])?;
         ensure!(link.contains("wireguard"), "{link}");
     }
-    // A tunnel that is down for 7 s moves to the hub. Each change of path can lose a datagram.
     expect_relayed(h2, &["h3"])?;
     expect_relayed(lab.host(3), &["h2"])?;
     expect_healthy(lab)?;
     expect_published(lab)?;
-    endpoints.every_size_passes()?;
+    endpoints.every_size_passes(lab)?;
     home.renumber(lab, "192.0.2.102")?;
     endpoints.expect_all_pairs("with a new public address")?;
 
@@ -373,17 +372,37 @@ impl Endpoints {
         Ok(())
     }
 
-    fn every_size_passes(&self) -> Result<()> {
+    fn every_size_passes(&self, lab: &Lab) -> Result<()> {
         for (network, sandboxes) in NETWORKS.into_iter().zip(&self.0) {
             for (index, from) in sandboxes.iter().enumerate() {
                 let mut command = vec!["python3", "-c", SIZES];
                 command.extend(sandboxes.iter().map(Sandbox::v4));
                 command.push(sandboxes[(index + 1) % sandboxes.len()].v6());
-                from.exec(&command).with_context(|| format!("{network}, from h{}", index + 1))?;
+                on_stable_paths(lab, || from.exec(&command))
+                    .with_context(|| format!("{network}, from h{}", index + 1))?;
             }
         }
         Ok(())
     }
+}
+
+/// Runs `check`, and repeats it only if it has failed while a tunnel changed its path. Such a change
+/// can lose a datagram, and a busy machine causes one by delaying probes.
+fn on_stable_paths(lab: &Lab, check: impl Fn() -> Result<String>) -> Result<String> {
+    for _ in 0..3 {
+        let before = path_changes(lab)?;
+        let result = check();
+        if result.is_ok() || path_changes(lab)? == before {
+            return result;
+        }
+    }
+    check()
+}
+
+/// How often the agents have moved a tunnel to the hub or back.
+fn path_changes(lab: &Lab) -> Result<usize> {
+    let logs = lab.hosts().iter().map(Host::agent_log);
+    logs.map(|log| Ok(log?.matches("the tunnel to this peer").count())).sum()
 }
 
 /// Hosts 2 and 3 each have a site, and join after the hub is set.

@@ -84,7 +84,7 @@ fn expect_traffic(lab: &Lab) -> Result<Endpoints> {
     lab.all_alive()?;
     let endpoints = Endpoints::start(lab)?;
     endpoints.expect_all_pairs("after the joins")?;
-    endpoints.every_size_passes()?;
+    endpoints.every_size_passes(lab)?;
     expect_published(lab)?;
     expect_healthy(lab)?;
     Ok(endpoints)
