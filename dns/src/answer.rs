@@ -116,10 +116,21 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
 /// [`SandboxView::unidentified`](crate::SandboxView).
 pub fn depends_on_identity(zones: &Zones, sandbox: &str, name: &Name) -> bool {
     let Some(lookup) = Lookup::new(zones, sandbox) else { return false };
+    let resolution = answer(zones, sandbox, name, RecordType::A);
     let awaits_list = lookup.view.filter.as_ref().is_some_and(|filter| filter.is_pending)
-        && answer(zones, sandbox, name, RecordType::A) == Resolution::Elsewhere;
+        && resolution == Resolution::Elsewhere;
+    // Docker's resolver lacks the container's task name, and its PTR record has a name that a
+    // container on another host may hold.
+    let may_be_own = matches!(resolution, Resolution::Elsewhere | Resolution::Missing)
+        && (name.parse_arpa_name().is_ok() || name.iter().any(is_task_id));
     let is_scoped = || key(name).is_some_and(|key| lookup.may_be_scoped(&key));
-    lookup.view.unidentified && (awaits_list || is_scoped())
+    lookup.view.unidentified && (awaits_list || may_be_own || is_scoped())
+}
+
+/// Whether a label has the form of the ID that ends a task's name: 16 hexadecimal digits. No
+/// top-level domain has that form.
+pub fn is_task_id(label: &[u8]) -> bool {
+    label.len() == 16 && label.iter().all(u8::is_ascii_hexdigit)
 }
 
 /// A parsed SRV owner name (RFC 2782).

@@ -35,7 +35,7 @@ mod packet;
 pub mod server;
 mod zone;
 
-pub use answer::{HOST_NAMES, Resolution, additional, answer, depends_on_identity};
+pub use answer::{HOST_NAMES, Resolution, additional, answer, depends_on_identity, is_task_id};
 pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
 pub use filter::{NameFilter, final_addresses};

@@ -32,7 +32,7 @@ pub struct Zone {
     /// The IPv4 and IPv6 addresses of each endpoint name and alias. Names are in lower case and may
     /// have several labels.
     pub names: OrdMap<String, Vec<IpAddr>>,
-    /// PTR records. Each names an endpoint, never an alias.
+    /// PTR records. Each has a name of one endpoint or service.
     pub pointers: OrdMap<IpAddr, Arc<str>>,
     /// SRV data for the entries of [`names`](Self::names) that are services.
     pub services: OrdMap<String, ServiceRecords>,
@@ -114,7 +114,7 @@ pub struct SandboxView {
     #[serde(default)]
     pub upstreams: Upstreams,
     /// Whether the sandbox's services, and so its scopes, are not known yet. Queries for
-    /// [`Zone::scoped_names`] then wait.
+    /// [`Zone::scoped_names`] then wait, and so do those for unknown task names and PTR records.
     #[serde(default)]
     pub unidentified: bool,
     /// Set if the sandbox may resolve only some external names. Those are forwarded upstream although

@@ -3,7 +3,8 @@
 //!
 //! Docker tells a network plugin nothing about a container, and lists it only once it runs. A
 //! server that binds to its own service name resolves that name at once, and exits if it gets the
-//! VIP. External names wait too if the container may have an `allow_to` list.
+//! VIP. The container's own task name and PTR record do not exist yet either. External names wait
+//! too if the container may have an `allow_to` list.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};

@@ -231,7 +231,7 @@ fn a_workers_service_shadows_no_name_of_another_network() {
 }
 
 #[test]
-fn only_service_names_and_links_wait_for_a_containers_labels() {
+fn only_names_that_may_be_its_own_wait_for_a_containers_labels() {
     let mut shop = Shop::new();
     shop.link("store", "db");
     let new = shop.scene.add_local_endpoint(shop.app, "new", "10.0.0.50");
@@ -245,6 +245,9 @@ fn only_service_names_and_links_wait_for_a_containers_labels() {
     shop.scene.body(new).name = None;
     let names = ["web", "shop_db.app", "store", "w1", "tasks.web", "example.com"];
     assert_eq!(names.map(|name| waits(&shop, name)), [true, true, true, false, false, false]);
+    let (own, known) = ("50.0.0.10.in-addr.arpa.", "11.0.0.10.in-addr.arpa.");
+    let names = [own, "shop_web.1.0123456789abcdef", "shop_web.1.0123456789abcdef.app", known];
+    assert_eq!(names.map(|name| waits(&shop, name)), [true, true, true, false]);
 }
 
 #[test]
