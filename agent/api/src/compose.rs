@@ -37,6 +37,11 @@ pub const NETWORK: &str = "com.docker.compose.network";
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 /// The prefix of all Compose labels.
 pub const PREFIX: &str = "com.docker.compose.";
+/// The label with the name of a container's task, in the Swarm dialect.
+pub const TASK_NAME: &str = "com.docker.swarm.task.name";
+/// The service label with the alias that is the fixed `hostname` of a Swarm file. That alias
+/// resolves to the service's containers, not to its VIP.
+pub const HOSTNAME: &str = "io.overlayd.hostname";
 /// The label of the containers that `overlayd up` starts. Its value is `true`.
 pub const STARTED_BY_UP: &str = "overlayd.up";
 /// The label of the networks that `overlayd swarm import` creates. Its value is `true`.

@@ -28,6 +28,7 @@ mod policy_routing;
 mod port_links;
 pub mod ports;
 mod publishing;
+pub mod replica_names;
 mod roster;
 pub mod rules;
 mod scopes;

@@ -32,10 +32,11 @@ pub(crate) fn prefer_active_networks(state: &ClusterState, zones: &mut Zones) {
             let Some((key, network)) = shared.find(|(_, id)| is_active(*id)) else { continue };
             let Some(zone) = zones.networks.get_mut(key) else { continue };
             let aliases = service.body.networks[network].aliases.iter();
-            let names = names_of(service, *network);
+            let mut names = names_of(service, *network);
+            names.extend(aliases.map(|alias| alias.to_lowercase()));
             let tasks: Vec<_> = names.iter().map(|name| format!("tasks.{name}")).collect();
             let scope = zone.scopes.entry(sandbox.clone()).or_insert_with(Scope::default);
-            for name in aliases.map(|alias| alias.to_lowercase()).chain(names).chain(tasks) {
+            for name in names.into_iter().chain(tasks) {
                 scope.names.entry(name.clone()).or_insert(ScopedName::Link(name));
             }
         }

@@ -8,6 +8,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId,
 
 use crate::names_of;
 use crate::ports::loopback;
+use crate::replica_names::may_have;
 
 /// The access rules of a network that restricts traffic.
 #[derive(Debug)]
@@ -221,7 +222,7 @@ impl<'n, 'a> NameIndex<'n, 'a> {
             claims(endpoint).for_each(|name| add(&mut claimed, name, body.id));
             let own = body.name.iter().filter(|_| endpoint.conflict.is_none());
             let names = own.chain(&body.aliases).map(|name| name.to_lowercase());
-            for name in names.filter(|name| state.may_name(endpoint.node, name)) {
+            for name in names.filter(|name| may_have(state, endpoint, name)) {
                 add(&mut named, name, body.id);
             }
         }

@@ -12,6 +12,7 @@ mod one_offs;
 mod path_mtu;
 mod paths;
 mod policies;
+mod replica_names;
 mod scopes;
 mod services;
 mod sources;

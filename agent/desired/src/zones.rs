@@ -1,6 +1,6 @@
 //! The DNS zones of this host's networks, and each sandbox's view of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use types::extend_packed;
 
 use super::services::{self, ServiceTable};
 use super::site::{PlacedEndpoint, Site, by_sandbox};
-use super::{Inputs, srv, uplink};
+use super::{Inputs, replica_names, srv, uplink};
 use crate::dns_family::dns_addresses;
 use crate::local::LocalNode;
 
@@ -37,23 +37,34 @@ pub(super) fn with_services<'a>(
 ///
 /// A name resolves to the one endpoint that holds it. An alias resolves to every endpoint that has
 /// it, unless an equal name has addresses. An unreachable or replaced endpoint keeps its name
-/// without addresses, so that queries for it are not sent upstream.
+/// without addresses, so that queries for it are not sent upstream. A PTR record has a name that
+/// resolves only to its endpoint.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
+    let served: Vec<_> = endpoints
+        .iter()
+        .map(|endpoint| (*endpoint, served_addresses(inputs, network.id, endpoint)))
+        .collect();
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    let mut pointers = BTreeMap::new();
-    for endpoint in endpoints.iter().filter(|endpoint| endpoint.conflict.is_none()) {
-        let Some(name) = endpoint.body.name.as_deref().map(str::to_lowercase) else { continue };
-        if !may_use_name(inputs, endpoint, &name) || names.contains_key(&name) {
-            continue;
+    for (endpoint, addresses) in &served {
+        if let Some(name) = held_name(inputs, endpoint) {
+            names.entry(name).or_insert_with(|| addresses.clone());
         }
-        let shared_name = Arc::<str>::from(name.as_str());
-        pointers.extend(endpoint.body.addresses().map(|address| (address, shared_name.clone())));
-        names.insert(name, served_addresses(inputs, network.id, endpoint));
     }
-    for (alias, addresses) in aliases(inputs, network.id, endpoints) {
+    for (alias, addresses) in aliases(inputs, &served) {
         let name_addresses = names.entry(alias).or_default();
         if name_addresses.is_empty() {
             *name_addresses = addresses;
+        }
+    }
+    let contested: BTreeSet<_> =
+        endpoints.iter().filter_map(|endpoint| endpoint.conflict).collect();
+    let mut pointers = BTreeMap::new();
+    for (endpoint, addresses) in &served {
+        let is_contested = contested.contains(&endpoint.body.id);
+        let mut candidates = pointer_names(inputs, endpoint, is_contested);
+        if let Some(name) = candidates.find(|name| names.get(name) == Some(addresses)) {
+            let name = Arc::<str>::from(name);
+            pointers.extend(endpoint.body.addresses().map(|address| (address, name.clone())));
         }
     }
     let mut zone = Zone { name: network.dns_name(), ..Zone::default() };
@@ -62,23 +73,38 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     zone
 }
 
-/// The addresses of each alias, without duplicates.
-fn aliases(
+/// The endpoint's name in lower case, unless another endpoint holds it.
+fn held_name(inputs: &Inputs, endpoint: &Endpoint) -> Option<String> {
+    let name = endpoint.body.name.as_ref().filter(|_| endpoint.conflict.is_none())?;
+    Some(name.to_lowercase()).filter(|name| may_use_name(inputs, endpoint, name))
+}
+
+/// The names for an endpoint's PTR records, in order of preference. A name that other endpoints
+/// claim too comes last, because it passes to one of them when this one restarts.
+fn pointer_names<'a>(
     inputs: &Inputs,
-    network: NetworkId,
-    endpoints: &[&Endpoint],
-) -> BTreeMap<String, Vec<IpAddr>> {
+    endpoint: &'a Endpoint,
+    is_contested: bool,
+) -> impl Iterator<Item = String> + use<'a> {
+    let task = replica_names::task_name(&endpoint.body).cloned();
+    let name = held_name(inputs, endpoint);
+    let (unique, contested) = if is_contested { (None, name) } else { (name, None) };
+    let ids = replica_names::short_ids(&endpoint.body).cloned();
+    task.into_iter().chain(unique).chain(ids).chain(contested)
+}
+
+/// The addresses of each alias, without duplicates.
+fn aliases(inputs: &Inputs, served: &[(&Endpoint, Vec<IpAddr>)]) -> BTreeMap<String, Vec<IpAddr>> {
     let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    for endpoint in endpoints {
+    for (endpoint, own) in served {
         for alias in endpoint.body.dns_aliases().map(|alias| alias.to_lowercase()) {
             if !may_use_name(inputs, endpoint, &alias) {
                 continue;
             }
+            // Endpoints share no address, so only an endpoint that repeats an alias adds duplicates.
             let addresses = aliases.entry(alias).or_default();
-            for address in served_addresses(inputs, network, endpoint) {
-                if !addresses.contains(&address) {
-                    addresses.push(address);
-                }
+            if !addresses.ends_with(own) {
+                addresses.extend(own);
             }
         }
     }
@@ -87,7 +113,7 @@ fn aliases(
 
 /// Whether this host serves a name or alias of `endpoint`. Only those of remote nodes are checked.
 fn may_use_name(Inputs { state, local, .. }: &Inputs, endpoint: &Endpoint, name: &str) -> bool {
-    endpoint.node == local.id || state.may_name(endpoint.node, name)
+    endpoint.node == local.id || replica_names::may_have(state, endpoint, name)
 }
 
 /// The addresses that DNS returns for `endpoint`. An unreachable or replaced one has none.

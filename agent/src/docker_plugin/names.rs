@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api::compose;
 use api::names::{check_service_name, resolvable};
 use bollard::models::ContainerInspectResponse;
+use desired::replica_names::is_task_name;
 use gossip::service::Health;
 use gossip::{Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, NodeId};
 
@@ -162,7 +163,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     let ours = |name: &str| {
         name.starts_with("overlayd.") || [compose::PROJECT, compose::SERVICE].contains(&name)
     };
-    let body = EndpointBody {
+    let mut body = EndpointBody {
         aliases: aliases.filter(|alias| Some(alias) != name.as_ref()).take(ALIASES).collect(),
         labels: container
             .labels
@@ -175,6 +176,14 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         name,
         ..body.clone()
     };
+    // An image that was committed from a task has that task's label.
+    let task = label(compose::TASK_NAME).filter(|_| !container.inherits_service);
+    if let Some(task) = task.and_then(|task| resolvable(&task))
+        && is_task_name(&body, &task)
+        && !body.aliases.contains(&task)
+    {
+        body.aliases.push(task);
+    }
     match label(EndpointBody::ONE_OFF).as_deref() {
         Some("true") => body.into_one_off(uses_aliases),
         _ => body,
@@ -183,7 +192,8 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
 
 /// The label that makes a container a backend of a service.
 const SERVICE_LABEL: &str = "overlayd.service";
-/// The most aliases in a record. That many of the longest names fit beside the labels.
+/// The most aliases in a record, apart from a task's name. That many of the longest names fit beside
+/// the labels.
 const ALIASES: usize = 200;
 const LABELS: usize = 32;
 /// The maximum length of a label's name or value, in bytes.
@@ -277,6 +287,24 @@ mod tests {
         assert_eq!(drafts(&cluster.state, node, &all).len(), 1);
         cluster.edit(id).body = body.into();
         assert!(drafts(&cluster.state, node, &all).is_empty());
+    }
+
+    #[test]
+    fn a_tasks_name_is_an_alias_of_its_own_container_only() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        for (task, inherits_service, is_alias) in [
+            ("shop_Web.2.0123456789abcdef", false, true),
+            ("shop_web.2.0123456789abcdef", true, false),
+            ("shop_db.2.0123456789abcdef", false, false),
+        ] {
+            let labels =
+                [(compose::PROJECT, "shop"), (compose::SERVICE, "Web"), (compose::TASK_NAME, task)];
+            let web = Container { inherits_service, ..container(id, "web", &labels) };
+            let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+            assert_eq!(body.aliases.contains(&task.to_lowercase()), is_alias, "{task}");
+        }
     }
 
     #[test]

@@ -18,7 +18,6 @@ impl Reader<'_> {
     /// The service's overlayd networks, or the default network if it lists none.
     pub(super) fn attachments(
         &mut self,
-        name: &str,
         entry: &Entry,
         map: &Map,
     ) -> BTreeMap<String, ServiceOnNetwork> {
@@ -44,6 +43,17 @@ impl Reader<'_> {
             }
             None => {}
         }
+        attachments
+    }
+
+    /// Adds the service's `container_name` and `hostname` to its aliases on every network.
+    pub(super) fn add_container_aliases(
+        &mut self,
+        name: &str,
+        entry: &Entry,
+        map: &Map,
+        attachments: &mut BTreeMap<String, ServiceOnNetwork>,
+    ) {
         let own = [("`container_name`", "container_name"), ("`hostname`", "hostname")];
         let further = own.into_iter().filter_map(|(what, key)| {
             let node = map.get(key)?;
@@ -54,7 +64,7 @@ impl Reader<'_> {
             Some((alias(what, node, self.findings)?, &node.place))
         });
         let further: Vec<_> = further.collect();
-        for (network, attachment) in &mut attachments {
+        for (network, attachment) in attachments {
             self.claims.name(network, name, &entry.key, &entry.place);
             for (alias, place) in &further {
                 self.claims.name(network, alias, &entry.key, place);
@@ -62,7 +72,21 @@ impl Reader<'_> {
             }
             attachment.aliases.remove(name);
         }
-        attachments
+    }
+
+    /// The fixed `hostname` of a Swarm service, unless it is also the service's name or one of the
+    /// aliases that the file lists in `attachments`.
+    pub(super) fn fixed_hostname(
+        &self,
+        name: &str,
+        map: &Map,
+        attachments: &BTreeMap<String, ServiceOnNetwork>,
+    ) -> Option<String> {
+        let node = map.get("hostname").filter(|_| self.dialect == Dialect::Swarm)?;
+        let hostname = resolvable_alias(node.scalar()?)?;
+        let aliases = attachments.values().flat_map(|on| &on.aliases);
+        let is_listed = aliases.filter_map(|own| resolvable_alias(own)).any(|own| own == hostname);
+        (hostname != name && !is_listed).then_some(hostname)
     }
 
     /// Parses `vip`: a list of addresses, or a mapping from networks to addresses.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::compose::default_select;
+use api::compose::{HOSTNAME, default_select};
 use api::names::{check_service_name, resolvable_alias};
 use api::types::{
     Affinity, Dialect, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
@@ -73,7 +73,9 @@ impl Reader<'_> {
             fields::choice("`endpoint_mode`", &modes, node, self.findings)
         });
         let mode = endpoint_mode.unwrap_or(EndpointMode::Vip);
-        let mut networks = self.attachments(&name, entry, map);
+        let mut networks = self.attachments(entry, map);
+        let hostname = self.fixed_hostname(&name, map, &networks);
+        self.add_container_aliases(&name, entry, map, &mut networks);
         if networks.is_empty() {
             // Check the restrictions only if some network is left to the container engine.
             // Otherwise the service names an unknown network, which was already reported.
@@ -119,7 +121,7 @@ impl Reader<'_> {
             Some(affinity)
         });
         let select = get_x("select").and_then(|node| select::read(node, findings));
-        Some(ServiceRequest {
+        let mut service = ServiceRequest {
             select: select.unwrap_or_else(|| {
                 default_select(self.project, key, &name).iter().map(Into::into).collect()
             }),
@@ -159,7 +161,9 @@ impl Reader<'_> {
             static_addresses: BTreeSet::new(),
             one_replica: false,
             external: external.unwrap_or_default(),
-        })
+        };
+        service.labels.extend(hostname.map(|hostname| (HOSTNAME.to_owned(), hostname)));
+        Some(service)
     }
 
     /// Parses `external`, the backends outside the cluster.

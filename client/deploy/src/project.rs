@@ -17,7 +17,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use api::compose::RESTART_UNHEALTHY;
+use api::compose::{HOSTNAME, RESTART_UNHEALTHY};
 use api::error::Failure;
 use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
 use compose::Stack;
@@ -150,7 +150,8 @@ pub(crate) fn contract(request: &ServiceRequest) -> String {
         }
         _ => Value::Null,
     };
-    let upstreams = request.labels.iter().filter(|(key, value)| {
+    let labels = request.labels.iter().filter(|(key, _)| *key != HOSTNAME);
+    let upstreams = labels.filter(|(key, value)| {
         key.ends_with(".port") || key.ends_with(".scheme") || value.contains("upstreams")
     });
     let upstreams: BTreeSet<_> = upstreams.map(|(_, value)| value).collect();

@@ -5,7 +5,7 @@ pub(crate) mod mount_label;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS};
+use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS, TASK_NAME};
 use inspection::mac_address_label;
 use serde_json::{Value, json};
 
@@ -16,8 +16,6 @@ use crate::templates::swarm::{Task, instance};
 use crate::view::{self, MountKind, Volume};
 use crate::{config, files, project, templates};
 use mount_label::{MOUNTS_LABEL, MountLabel};
-
-const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 
 /// What differs between the containers of a service.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +45,7 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     let service = &*instance(service, task);
     let mut body = if service.is_swarm() {
         let mut body = service.body.clone();
-        body["labels"][TASK_NAME_LABEL] = json!(task.name(service));
+        body["labels"][TASK_NAME] = json!(task.name(service));
         body
     } else {
         templates::expand(service, site.node)

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api::compose::HOSTNAME;
 use dns::Zone;
-use gossip::{ClusterState, NetworkId, ServiceId, service};
+use gossip::{ClusterState, Level, NetworkId, ServiceId, Tag, service};
 
-use super::{EndpointMode, Service};
+use super::{Backend, EndpointMode, Ineligible, Service};
 use crate::dns_family::dns_addresses;
+use crate::replica_names::short_ids;
 
 /// Adds the address and pointer records of a network's services to its zone. Service names override
-/// endpoint names.
+/// endpoint names, and so do service aliases.
 pub(crate) fn add_records(
     state: &ClusterState,
     network: NetworkId,
@@ -20,6 +22,7 @@ pub(crate) fn add_records(
 ) {
     let mut own = BTreeMap::new();
     let mut aliases = BTreeMap::<String, Vec<IpAddr>>::new();
+    let mut tasks_of_aliases = BTreeMap::<String, Vec<IpAddr>>::new();
     for (id, entry) in services {
         let Some(service) = state.services.get(id) else { continue };
         let backends = dns_addresses(state, network, eligible(entry));
@@ -34,9 +37,14 @@ pub(crate) fn add_records(
             }
             EndpointMode::DnsRoundRobin => backends.clone(),
         };
-        if let Some(on) = service.body.networks.get(&network) {
-            for alias in &on.aliases {
-                aliases.entry(alias.to_lowercase()).or_default().extend(&addresses);
+        for alias in service.body.networks.get(&network).into_iter().flat_map(|on| &on.aliases) {
+            let alias = alias.to_lowercase();
+            if is_hostname(state, service, &alias) {
+                let containers = dns_addresses(state, network, containers(entry));
+                aliases.entry(alias).or_default().extend(containers);
+            } else {
+                tasks_of_aliases.entry(format!("tasks.{alias}")).or_default().extend(&backends);
+                aliases.entry(alias).or_default().extend(&addresses);
             }
         }
         let names = names_of(service, network);
@@ -48,8 +56,39 @@ pub(crate) fn add_records(
             own.insert(name, addresses.clone());
         }
     }
+    for name in aliases.keys().chain(own.keys()) {
+        point_to_container_id(state, network, name, zone);
+    }
+    for (name, addresses) in tasks_of_aliases {
+        zone.names.entry(name).or_insert(addresses);
+    }
     zone.names.extend(aliases);
     zone.names.extend(own);
+}
+
+/// Whether an alias of the service is the fixed `hostname` of a Swarm file, which resolves to its
+/// containers. Below level 7 it is an ordinary alias, so that all hosts give the same answer.
+pub fn is_hostname(state: &ClusterState, service: &service::Service, alias: &str) -> bool {
+    let hostname = service.body.spec.labels.get(HOSTNAME);
+    state.level() >= Level::PATHS && hostname.is_some_and(|hostname| hostname == alias)
+}
+
+/// Replaces the PTR records of the endpoint that holds `name`, which a service is about to override.
+fn point_to_container_id(state: &ClusterState, network: NetworkId, name: &str, zone: &mut Zone) {
+    let Some(addresses) = zone.names.get(name) else { return };
+    let Some(address) = addresses.first() else { return };
+    if zone.pointers.get(address).is_none_or(|target| **target != *name) {
+        return;
+    }
+    for endpoint in state.endpoints.with(Tag::Address(network, *address)) {
+        let mut ids = short_ids(&endpoint.body);
+        let Some(id) = ids.find(|id| zone.names.get(*id) == Some(addresses)) else { continue };
+        for address in endpoint.body.addresses() {
+            if let Some(target) = zone.pointers.get_mut(&address).filter(|own| ***own == *name) {
+                *target = id.as_str().into();
+            }
+        }
+    }
 }
 
 /// The lower-case DNS names of a service on a network: `<name>` and `<project>_<name>`. If another
@@ -69,4 +108,18 @@ pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
 /// The addresses of the backends that get new connections from this host.
 fn eligible(service: &Service) -> Vec<IpAddr> {
     service.selected().into_iter().flat_map(|(_, backend)| backend.addresses()).collect()
+}
+
+/// The addresses of the eligible backends, or else of the others that may become eligible. The
+/// members of a cluster must resolve each other before any of them is ready.
+fn containers(service: &Service) -> Vec<IpAddr> {
+    let eligible = eligible(service);
+    if !eligible.is_empty() {
+        return eligible;
+    }
+    let waiting = service.backends.values().filter(|backend| {
+        backend.candidate().is_some()
+            && !matches!(backend.ineligible, Some(Ineligible::SecondReplica { .. }))
+    });
+    waiting.flat_map(Backend::addresses).collect()
 }

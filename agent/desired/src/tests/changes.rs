@@ -10,6 +10,9 @@ use crate::local::{EngineEndpoint, PathMtu};
 use crate::services::affected::Affected;
 
 const NAMES: [&str; 8] = ["a", "A", "b", "c", "d", "e", "f.g", "web"];
+/// The names that identify a replica.
+const REPLICA_NAMES: [&str; 4] =
+    ["shop_web.1.0123456789abcdef", "shop_web.2.0123456789abcdef", "0123456789ab", "ba9876543210"];
 
 /// Three hosts with a plain, an encrypted and a physical network. The plain network has a service.
 fn scene() -> (Scene, [NetworkId; 3]) {
@@ -30,7 +33,10 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     scene.local.parents.insert("br0".into(), link);
     // Give a worker's endpoint a name with a dot, which is valid only with a permission.
     scene.cluster.grant(0, 2, networks[0], (90, 90));
-    scene.cluster.endpoint(2, networks[0], "x.y", "10.0.0.90");
+    let dotted = scene.cluster.endpoint(2, networks[0], "x.y", "10.0.0.90");
+    // It also has tasks' names, which depend on the deployment and on other claims.
+    scene.cluster.label_as_deployed(dotted);
+    scene.body(dotted).aliases = REPLICA_NAMES.map(String::from).into();
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
     let service = scene.cluster.state.services.get_mut(&web).expect("just made");
@@ -57,7 +63,17 @@ fn act(
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
     let other = scene.cluster.node(1 + usize::from(a % 2));
     match what % 64 {
-        0..6 => _ = scene.add_local_endpoint(networks[on], name, &address(2)),
+        0..4 => _ = scene.add_local_endpoint(networks[on], name, &address(2)),
+        4 => {
+            scene.cluster.label_as_deployed(id);
+            scene.body(id).aliases.push(REPLICA_NAMES[usize::from(b % 4)].into());
+        }
+        5 => {
+            let deployment = scene.cluster.deployment();
+            deployment.nodes.insert(other, 1);
+            deployment.slots.insert(1, other);
+            deployment.is_unfinished = yes;
+        }
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
         13 => _ = scene.persisted_mut().endpoints.remove(&id),

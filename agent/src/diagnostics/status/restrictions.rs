@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use api::error::escape_untrusted;
+use desired::replica_names::is_task_name;
 use gossip::service::{HealthGate, Ineligibility, Service};
 use gossip::{ClusterState, WorkerPermissions};
 use requests::advice::Advice;
@@ -49,6 +50,8 @@ fn dotted_names(state: &ClusterState) -> Option<String> {
     let mut hidden = BTreeSet::new();
     for endpoint in state.endpoints.values() {
         let names = endpoint.body.name.iter().chain(&endpoint.body.aliases);
+        // A task's name needs no permission, only its deployment's record.
+        let names = names.filter(|name| !is_task_name(&endpoint.body, name));
         hidden.extend(names.filter(|name| !state.may_name(endpoint.node, name)));
     }
     let first = hidden.first()?;

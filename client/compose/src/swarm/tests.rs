@@ -98,6 +98,23 @@ fn each_problem_has_its_position_and_quotes_no_variable() {
 }
 
 #[test]
+fn a_fixed_hostname_is_marked_unless_it_also_names_the_service() {
+    let marked = |request: &Request| {
+        stack(request).services["web"].labels.get(api::compose::HOSTNAME).cloned()
+    };
+    for (settings, expected) in [
+        ("hostname: First.Example.", Some("first.example")),
+        ("hostname: web", None),
+        ("hostname: www, networks: {default: {aliases: [www]}}", None),
+        ("hostname: 'web-{{.Task.Slot}}'", None),
+    ] {
+        assert_eq!(marked(&request(&[&web(settings)])).as_deref(), expected, "{settings}");
+    }
+    let compose = Request { dialect: Dialect::Compose, ..request(&[&web("hostname: first")]) };
+    assert_eq!(marked(&compose), None);
+}
+
+#[test]
 fn env_files_lose_only_their_line_endings() {
     let text = stack(&request(&[&web("env_file: crlf.env")])).startup.document.to_yaml();
     assert!(text.contains("A: \"'a$$b' \"\n      B: \"\"\n"), "{text}");

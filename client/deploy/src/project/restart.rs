@@ -31,7 +31,7 @@ fn resembles_job(stack: &Stack, key: &str, stated: &Settings<'_>) -> bool {
             || stack.startup.withheld_checks.contains(key)
             || !request.ports.is_empty()
             || !request.expose.is_empty()
-            || !request.labels.is_empty()
+            || request.labels.keys().any(|key| key != api::compose::HOSTNAME)
             || stack.startup.closed_ports.contains_key(key)
             || stack.startup.credential_labels.contains_key(key)
     });

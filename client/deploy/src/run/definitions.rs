@@ -23,6 +23,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
+use api::compose::HOSTNAME;
 use api::error::Failure;
 use api::types::{
     ApplyRequest, Deployment, HealthCheck, HealthGate, NetworkRequest, PortRequest, Probe,
@@ -354,10 +355,12 @@ impl Transition<'_> {
             swarm: self.old.swarm.clone(),
             ..self.new.clone()
         };
-        // This label stands for ports, and those are the new ones.
-        both.labels.remove(CLOSED_PORTS_LABEL);
-        if let Some(closed) = self.new.labels.get(CLOSED_PORTS_LABEL) {
-            both.labels.insert(CLOSED_PORTS_LABEL.to_owned(), closed.clone());
+        // These labels describe ports and aliases, and those are the new ones.
+        for key in [CLOSED_PORTS_LABEL, HOSTNAME] {
+            both.labels.remove(key);
+            if let Some(value) = self.new.labels.get(key) {
+                both.labels.insert(key.to_owned(), value.clone());
+            }
         }
         // An interrupted switch to a third version has left containers that must get no traffic.
         if let Some(rule) = switch_rule(self.old)
@@ -537,6 +540,12 @@ mod tests {
         assert!(!transition.changes_contract());
         let both = transition.both();
         assert_eq!((both.labels, both.nodes.len(), both.one_replica), (old.labels, 2, false));
+    }
+
+    #[test]
+    fn a_new_hostname_applies_before_its_containers_start() {
+        let (old, new) = (web(HOSTNAME, "old", "h1"), web(HOSTNAME, "new", "h1"));
+        assert_eq!(Transition { old: &old, new: &new }.both().labels, new.labels);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use api::text::some_of;
 use api::types::Event;
 use desired::allow_to::AllowLists;
 use desired::names_of;
+use desired::services::is_hostname;
 use gossip::service::Service;
 use gossip::{ClusterState, Network, Tag};
 use requests::names;
@@ -188,10 +189,11 @@ fn holder<'a>(state: &'a ClusterState, network: &'a Network, name: &str) -> Opti
     let has_name = |service: &&Service| {
         let mut aliases = service.body.networks[&network.id].aliases.iter();
         names_of(service, network.id).iter().any(|own| own == tasks_of.unwrap_or(name))
-            || aliases.any(|alias| alias.eq_ignore_ascii_case(name))
+            || aliases.any(|alias| alias.eq_ignore_ascii_case(tasks_of.unwrap_or(name)))
     };
     if let Some(service) = state.services_on(network.id).find(has_name) {
-        let vips = service.body.networks[&network.id].vips().filter(|_| tasks_of.is_none());
+        let is_vip = tasks_of.is_none() && !is_hostname(state, service, name);
+        let vips = service.body.networks[&network.id].vips().filter(|_| is_vip);
         let mut addresses: Vec<_> = vips.collect();
         if addresses.is_empty() {
             let backends =

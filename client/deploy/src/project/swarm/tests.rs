@@ -40,6 +40,15 @@ fn with_variable(template: &str, label: &str) -> Result<Service, Failure> {
 }
 
 #[test]
+fn the_label_of_a_fixed_hostname_changes_no_container() -> Result<(), Failure> {
+    let deploy = json!({"restart_policy": {"condition": "on-failure"}});
+    let plain = sealed(json!({"deploy": deploy}))?;
+    let named = sealed(json!({"deploy": deploy, "hostname": "upstreams"}))?;
+    assert_eq!((named.kind, &named.body["labels"]), (plain.kind, &plain.body["labels"]));
+    Ok(())
+}
+
+#[test]
 fn defaults_apply_where_they_suit_the_service_and_the_file() -> Result<(), Failure> {
     let off = json!({"failover": false, "restart_unhealthy": false});
     for (settings, expected) in [

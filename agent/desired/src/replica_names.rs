@@ -1,0 +1,67 @@
+//! The names that identify one container: its task's name and its short ID. Both are aliases in its
+//! endpoints' records. A container's name does not, because Compose repeats it on each host.
+//!
+//! A task's name is `STACK_SERVICE.SLOT.ID`, where `SLOT` is the node's ID if the task has no slot.
+//! Workers may not choose names with a dot, so a worker gets such a name only for a task that a
+//! manager has placed on it.
+
+use api::compose;
+use dns::is_task_id;
+use gossip::{ClusterState, Endpoint, EndpointBody, Tag};
+
+/// Whether other hosts accept `name` as a name or alias of `endpoint`.
+pub fn may_have(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
+    state.may_name(endpoint.node, name) || is_placed_task(state, endpoint, name)
+}
+
+/// Whether `name` has the form of a task's name in the endpoint's own service.
+pub fn is_task_name(body: &EndpointBody, name: &str) -> bool {
+    TaskName::parse(body, name).is_some()
+}
+
+/// The name of the endpoint's task, if a Swarm file defines its service.
+pub(crate) fn task_name(body: &EndpointBody) -> Option<&String> {
+    body.aliases.iter().find(|alias| is_task_name(body, alias))
+}
+
+/// The aliases that have the form of a short container ID. A host name can have that form too.
+pub(crate) fn short_ids(body: &EndpointBody) -> impl Iterator<Item = &String> {
+    body.aliases.iter().filter(|alias| {
+        alias.len() == SHORT_ID_CHARS && alias.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
+}
+
+/// The parts of a task's name that say where it belongs.
+struct TaskName<'a> {
+    project: &'a str,
+    service: &'a str,
+    slot: &'a str,
+}
+
+impl<'a> TaskName<'a> {
+    fn parse(body: &'a EndpointBody, name: &'a str) -> Option<Self> {
+        let (rest, _) = name.rsplit_once('.').filter(|(_, id)| is_task_id(id.as_bytes()))?;
+        let (full_service, slot) = rest.rsplit_once('.')?;
+        let project = body.labels.get(compose::PROJECT)?;
+        let service = body.labels.get(compose::SERVICE)?;
+        let is_own = full_service.eq_ignore_ascii_case(&format!("{project}_{service}"));
+        is_own.then_some(Self { project, service, slot })
+    }
+}
+
+/// Whether `name` is that of a task which the service's deployment has on the endpoint's node.
+fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
+    let Some(task) = TaskName::parse(&endpoint.body, name) else { return false };
+    let Some(deployment) = state.deployment(task.project, task.service) else { return false };
+    let Ok(slot) = task.slot.parse::<u32>() else { return task.slot == endpoint.node.to_string() };
+    if deployment.slots.get(&slot) == Some(&endpoint.node) {
+        return true;
+    }
+    // A run records the nodes of new replicas before they start, but some slots only at its end.
+    let mut claimants = state.endpoints.with(Tag::Name(endpoint.body.network, name));
+    deployment.is_unfinished
+        && deployment.nodes.contains_key(&endpoint.node)
+        && claimants.all(|claimant| claimant.node == endpoint.node)
+}
+
+const SHORT_ID_CHARS: usize = 12;
