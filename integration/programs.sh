@@ -50,6 +50,8 @@ if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     need openssl openssl
     # Reads metrics.
     [ -d /usr/lib/python3/dist-packages/prometheus_client ] || missing_packages+=(python3-prometheus-client)
+    # Builds a program that resolves names as on Alpine.
+    need musl-gcc musl-tools
     # A full disk.
     need mkfs.ext4 e2fsprogs
 fi

@@ -42,6 +42,8 @@ pub enum Feature {
     Traefik,
     /// Pebble, an ACME server for tests, and OpenSSL.
     Pebble,
+    /// C compilers for glibc and for musl.
+    Compilers,
     /// OpenSSH's client, and its server as `integration/sshd.sh` unpacks it.
     Ssh,
     /// HAProxy, and keepalived and Tinyproxy as `integration/recipes.sh` unpacks them.
@@ -112,6 +114,7 @@ impl fmt::Display for Feature {
             Self::CurrentDocker => "current-docker",
             Self::Traefik => "traefik",
             Self::Pebble => "pebble",
+            Self::Compilers => "compilers",
             Self::Ssh => "ssh",
             Self::Recipes => "recipes",
             Self::Sops => "sops",
@@ -219,6 +222,7 @@ fn probe() -> BTreeMap<Feature, String> {
         (Feature::Docker, DOCKER),
         (Feature::Ssh, SSH),
         (Feature::Pebble, PEBBLE),
+        (Feature::Compilers, COMPILERS),
         (Feature::Recipes, RECIPES),
         (Feature::Packages, PACKAGES),
         (Feature::Systemd, SYSTEMD),
@@ -355,6 +359,8 @@ const DOCKER: &[&str] = &[
 const SSH: &[&str] = &["/usr/bin/ssh", "flock", "pivot_root", "setpriv", "ssh-keygen"];
 
 const PEBBLE: &[&str] = &["openssl", "pebble", "pebble-challtestsrv"];
+
+const COMPILERS: &[&str] = &["gcc", "musl-gcc"];
 
 const RECIPES: &[&str] = &["haproxy"];
 

@@ -12,6 +12,7 @@ mod jobs;
 mod known_data;
 mod listings;
 mod logs;
+mod names;
 mod networks;
 mod one_offs;
 mod oracle;
@@ -74,6 +75,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         known_data::scenarios,
         listings::scenarios,
         logs::scenarios,
+        names::scenarios,
         networks::scenarios,
         placement::scenarios,
         releases::scenarios,
