@@ -94,7 +94,8 @@ fn compare_with_swarm(lab: &Lab) -> Result<()> {
 
     fleet.stack_deploy(STACK, &[])?.ok()?;
     let overlayd = eventually("overlayd's replicas resolve each other", TIMEOUT, survey)?;
-    compare(&with_differences(swarm.names)?, &overlayd.names)
+    compare(&with_differences(swarm.names)?, &overlayd.names)?;
+    compare(&swarm.hosts_files, &overlayd.hosts_files).context("in /etc/hosts")
 }
 
 /// Starts a manager and a worker, whose names with a dot are restricted. Both get the image.
