@@ -15,7 +15,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::queues::{Queue, Queues};
 use crate::tunnels::{Tunnel, TunnelStatus};
-use probed::{FIRST_RETRY, IDLE, Liveness, Outcome, Probed};
+use probed::{BLOCKED_UNHEARD, FIRST_RETRY, IDLE, Liveness, Outcome, Probed};
 pub(crate) use probed::{Interest, Start};
 
 /// The probe schedule and status of each tunnel.
@@ -32,6 +32,7 @@ pub(crate) struct FailureDetector {
     avoided: BTreeSet<Tunnel>,
     pending: BTreeSet<Tunnel>,
     active: OrdSet<Tunnel>,
+    blocked: OrdSet<Tunnel>,
     /// Whether an outcome has changed since [`Self::take_changed`].
     has_changed: bool,
 }
@@ -90,11 +91,19 @@ impl FailureDetector {
         for tunnel in Tunnel::all_to(peer) {
             self.update(tunnel, |probed, is_limited| {
                 probed.is_suspected = is_suspected;
+                probed.probes_until_blocked = BLOCKED_UNHEARD;
                 probed.verifications = if is_suspected && is_limited { VERIFICATIONS } else { 0 };
                 if is_suspected || is_limited && probed.liveness == Liveness::Down {
                     probed.expedite(now);
                 }
             });
+        }
+    }
+
+    /// Records when the last message from a peer's agent arrived.
+    pub(crate) fn heard(&mut self, at: Instant, peer: NodeId) {
+        for tunnel in Tunnel::all_to(peer) {
+            self.update(tunnel, |probed, _| probed.heard(at, tunnel.transport));
         }
     }
 
@@ -128,6 +137,9 @@ impl FailureDetector {
                 probed.busy_until = probed.busy_until.filter(|until| *until > now);
                 probed.pass(now);
                 probed.silent = probed.silent.saturating_add(1);
+                if !probed.is_suspected {
+                    probed.probes_until_blocked = probed.probes_until_blocked.saturating_sub(1);
+                }
                 let limit = probed.limit(now, tunnel.transport, is_limited);
                 if probed.silent > limit && probed.liveness != Liveness::Down {
                     failures += usize::from(probed.known);
@@ -206,6 +218,11 @@ impl FailureDetector {
         &self.active
     }
 
+    /// The value of [`ProbeReport::blocked`](crate::ProbeReport::blocked).
+    pub(crate) fn blocked(&self) -> &OrdSet<Tunnel> {
+        &self.blocked
+    }
+
     /// Whether the tunnel is still being probed because SWIM suspects its peer. Above the budget,
     /// these probes may be the tunnel's first.
     pub(crate) fn is_verifying(&self, tunnel: Tunnel) -> bool {
@@ -253,10 +270,14 @@ impl FailureDetector {
             Some(status) => self.statuses.insert(tunnel, status),
             None => self.statuses.remove(&tunnel),
         };
-        if outcome.is_active {
-            self.active.insert(tunnel);
-        } else {
-            self.active.remove(&tunnel);
+        for (set, is_member) in
+            [(&mut self.active, outcome.is_active), (&mut self.blocked, outcome.is_blocked)]
+        {
+            if is_member {
+                set.insert(tunnel);
+            } else {
+                set.remove(&tunnel);
+            }
         }
         set_member(&mut self.avoided, tunnel, outcome.is_avoided);
         set_member(&mut self.pending, tunnel, outcome.is_pending);

@@ -114,6 +114,9 @@ impl Tracker {
             };
             self.has_changed |= before != swim;
             self.detector.set_suspected(now, peer, self.is_suspected(peer));
+            if let Some(at) = members.0.get(&peer).and_then(|member| member.last_heard) {
+                self.detector.heard(at, peer);
+            }
         }
         let plain = PlainPeers::new(state, self.this, members);
         self.moved.extend(self.plain.changed(&plain, state));
@@ -311,6 +314,7 @@ impl Tracker {
         let mut report = ProbeReport {
             tunnels: self.detector.statuses().clone(),
             active: self.detector.active().clone(),
+            blocked: self.detector.blocked().clone(),
             is_limited: self.is_limited(),
             settled: self.networks.keys().copied().collect(),
         };

@@ -79,6 +79,9 @@ pub struct ProbeReport {
     /// seconds. Within the probe budget, these are all that are up. Above it, they are those with
     /// recent traffic, and those to egress nodes.
     pub active: OrdSet<Tunnel>,
+    /// The tunnels that stay down although their peer's agent responds. When a whole host is cut
+    /// off or returns, its tunnels and its agent change state seconds apart, which does not count.
+    pub blocked: OrdSet<Tunnel>,
     /// This host's networks on which no first probe is outstanding. A new endpoint waits until its
     /// network is listed.
     pub settled: BTreeSet<NetworkId>,

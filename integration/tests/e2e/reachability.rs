@@ -14,6 +14,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint)
             .full_tier(),
         Scenario::new("reachability::each_transport_has_its_own_verdict", 2, transports),
+        Scenario::new("reachability::returning_host_is_not_blamed_on_a_port", 2, returning_host)
+            .full_tier(),
         Scenario::new("reachability::packet_loss_is_measured", 2, loss).full_tier(),
         Scenario::new("reachability::packet_loss_is_named_without_a_handshake", 2, lost_handshakes)
             .full_tier(),
@@ -82,6 +84,33 @@ fn transports(lab: &Lab) -> Result<()> {
         }
         h2.exec(&["nft", "delete table inet ovt-blocked"])?;
     }
+    Ok(())
+}
+
+/// Each `status` logs the problems that it finds, so the events show those of any moment.
+fn returning_host(lab: &Lab) -> Result<()> {
+    create_services(lab)?;
+    let _backends = (backends(lab.host(1))?, backends(lab.host(2))?);
+    let await_peers = |state: &str| {
+        eventually(&format!("each host sees the other as {state}"), SOON, || {
+            for host in lab.hosts() {
+                host.json(&["status", "--local"])?;
+            }
+            for host in lab.hosts() {
+                let nodes = host.list(&["node", "ls"])?;
+                let peer = nodes.iter().find(|node| node["this"] != true).context("no peer")?;
+                ensure!(peer["state"] == state, "{peer}");
+            }
+            Ok(())
+        })
+    };
+    lab.converged()?;
+    lab.cut(&[1], &[2])?;
+    await_peers("down")?;
+    lab.heal()?;
+    await_peers("alive")?;
+    let events = lab.host(1).overlayd(&["events", "--since", "1h"])?.ok()?;
+    ensure!(events.contains("members_down") && !events.contains("_blocked"), "{events}");
     Ok(())
 }
 

@@ -43,6 +43,9 @@ pub(super) struct Probed {
     pub(super) liveness: Liveness,
     /// When the tunnel last became [`Liveness::Down`].
     pub(super) fell_at: Instant,
+    /// How many more probes must be lost, while the tunnel is down and its peer is not suspected,
+    /// before it counts as blocked.
+    pub(super) probes_until_blocked: u32,
     /// How many times the tunnel became unreachable without a long stable period in between.
     falls: u32,
     /// Whether SWIM suspects its peer or reports it down.
@@ -63,6 +66,7 @@ pub(super) struct Probed {
 pub(super) struct Outcome {
     pub(super) status: Option<TunnelStatus>,
     pub(super) is_avoided: bool,
+    pub(super) is_blocked: bool,
     pub(super) is_pending: bool,
     pub(super) is_active: bool,
     pub(super) is_verifying: bool,
@@ -95,6 +99,7 @@ impl Probed {
             silent: 0,
             liveness,
             fell_at: now,
+            probes_until_blocked: BLOCKED_UNHEARD,
             falls: 0,
             is_suspected,
             is_urgent: false,
@@ -120,6 +125,7 @@ impl Probed {
                 self.liveness,
                 Liveness::Up { .. } | Liveness::Pending { is_used: true, .. }
             ),
+            is_blocked: self.liveness == Liveness::Down && self.probes_until_blocked == 0,
             is_pending: matches!(self.liveness, Liveness::Pending { .. }),
             is_active: status == Some(TunnelStatus::Up) && is_current,
             is_verifying: self.verifications > 0,
@@ -128,6 +134,18 @@ impl Probed {
 
     pub(super) fn is_busy(&self) -> bool {
         self.busy_until.is_some() || self.interest == Interest::Egress
+    }
+
+    /// Notes a message from the peer's agent. If the tunnel failed before it, the host is reachable,
+    /// and a few more lost probes show that only the tunnel is not.
+    pub(super) fn heard(&mut self, at: Instant, transport: Transport) {
+        let limit = match transport {
+            Transport::Vxlan => BLOCKED_VXLAN,
+            Transport::Wireguard => BLOCKED_WIREGUARD,
+        };
+        if at > self.fell_at && !self.is_suspected {
+            self.probes_until_blocked = self.probes_until_blocked.min(limit);
+        }
     }
 
     pub(super) fn expedite(&mut self, now: Instant) {
@@ -216,6 +234,7 @@ impl Probed {
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
         self.liveness = Liveness::Down;
         self.fell_at = now;
+        self.probes_until_blocked = BLOCKED_UNHEARD;
         self.verifications = 0;
     }
 }
@@ -236,6 +255,14 @@ pub(super) const SILENT_PENDING: u32 = 18;
 /// The limit on unanswered probes for an unproven WireGuard tunnel: about 6 s, because a lost
 /// handshake is repeated after 5 s (protocol paper, section 6.1).
 const SILENT_HANDSHAKE: u32 = 42;
+/// The probes, at least 1 s apart, that a failed VXLAN tunnel may lose after its peer's agent has
+/// responded. A host that returns needs a moment to resolve its neighbours.
+const BLOCKED_VXLAN: u32 = 4;
+/// The same for WireGuard, which repeats a lost handshake after 5 s.
+const BLOCKED_WIREGUARD: u32 = 8;
+/// The same for a peer that is alive, but has sent nothing since the tunnel failed. In a large
+/// cluster, two agents rarely talk to each other.
+pub(super) const BLOCKED_UNHEARD: u32 = 60;
 /// How long a new peer may need to program its side.
 const NEW_FOR: Duration = Duration::from_secs(3);
 pub(super) const FIRST_RETRY: Duration = Duration::from_millis(25);

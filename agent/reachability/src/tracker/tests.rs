@@ -41,6 +41,20 @@ impl Scene {
         self.tracker.set_members(self.now, &self.cluster.state, &members);
     }
 
+    /// Delivers a message from the peer's agent.
+    fn hear(&mut self) {
+        let heard = gossip::Member { last_heard: Some(self.now), ..member(MemberState::Alive) };
+        let members = Members::from_iter([(self.peer, heard)]);
+        self.tracker.set_members(self.now, &self.cluster.state, &members);
+    }
+
+    /// The number of tunnels that are down, and of those that are blocked.
+    fn down_and_blocked(&mut self) -> (usize, usize) {
+        let report = self.tracker.verdicts().report;
+        let down = report.tunnels.keys().filter(|tunnel| report.is_down(**tunnel));
+        (down.count(), report.blocked.len())
+    }
+
     /// Sets this host's networks.
     fn join(&mut self, networks: &[NetworkId]) {
         let here = networks.iter().map(|id| (*id, 1)).collect();
@@ -234,5 +248,48 @@ fn only_failed_probes_start_the_timer_that_resets_connections() {
         scene.run(2, &both);
         assert_eq!(scene.avoided()[0], is_flapping);
         assert!(scene.tracker.verdicts().down_since.is_empty(), "a reply stops it");
+    }
+}
+
+#[test]
+fn tunnels_of_a_host_that_is_cut_off_and_returns_are_never_blocked() {
+    for swim in [MemberState::Alive, MemberState::Suspect, MemberState::Down] {
+        let mut scene = Scene::new(MemberState::Alive);
+        let both = [scene.plain, scene.encrypted];
+        scene.join(&both);
+        scene.run(5, &both);
+        scene.hear();
+        scene.run(5, &[]);
+        assert_eq!(scene.down_and_blocked(), (2, 0), "SWIM has not noticed yet");
+        if swim != MemberState::Alive {
+            scene.swim(swim);
+        }
+        scene.run(10, &[]);
+        scene.hear();
+        scene.run(2, &[]);
+        assert_eq!(scene.down_and_blocked(), (2, 0), "the agent responds first after {swim:?}");
+        scene.run(4, &[scene.plain]);
+        assert_eq!(scene.down_and_blocked(), (1, 0), "the handshake is repeated");
+    }
+}
+
+#[test]
+fn tunnel_that_stays_down_beside_a_live_agent_is_blocked() {
+    for (is_heard, seconds) in [(true, 10), (false, 60)] {
+        let mut scene = Scene::new(MemberState::Alive);
+        let both = [scene.plain, scene.encrypted];
+        scene.join(&both);
+        scene.run(5, &both);
+        scene.run(5, &[]);
+        if is_heard {
+            scene.hear();
+        }
+        scene.run(seconds, &[]);
+        assert_eq!(scene.down_and_blocked(), (2, 2));
+        scene.run(2, &[scene.plain]);
+        assert_eq!(scene.down_and_blocked(), (1, 1));
+        scene.swim(MemberState::Suspect);
+        scene.run(90, &[]);
+        assert_eq!(scene.down_and_blocked(), (2, 0));
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             // NAT explains the failure of VXLAN, but not that of WireGuard.
             down.retain(|tunnel| tunnel.transport != Transport::Vxlan);
         }
-        for tunnel in down {
+        for tunnel in down.into_iter().filter(|tunnel| probes.blocked.contains(tunnel)) {
             by_port.entry(tunnel.transport.port(state)).or_default().push(other.clone());
         }
     }
@@ -152,11 +152,11 @@ pub(super) async fn encryption(
         let name = state.node_name(node.id);
         // A new tunnel has no handshake either, so its probes must have failed too.
         let tunnel = tunnels::Tunnel { peer: node.id, transport: Transport::Wireguard };
-        let has_failed = joined.probes.borrow().is_down(tunnel);
+        let is_blocked = joined.probes.borrow().blocked.contains(&tunnel);
         let is_heard = joined.members().0.get(&node.id).is_some_and(|member| {
             member.state == MemberState::Alive && member.last_heard.is_some()
         });
-        if peer.handshake.is_none() && has_failed && is_heard && !relayed.contains(&node.id) {
+        if peer.handshake.is_none() && is_blocked && is_heard && !relayed.contains(&node.id) {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted traffic does not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
