@@ -296,7 +296,7 @@ impl Reader {
                     let name = &definition.key;
                     self.findings
                         .error(&node.place, format!("{what} `{name}` uses `{key}`, which needs Swarm"))
-                        .hint(format!("save its content in a file on this host, and use `file: PATH` instead of `{key}`"));
+                        .hint(format!("save its content in a local file, and use `file: PATH` instead of `{key}`"));
                 }
             }
         }

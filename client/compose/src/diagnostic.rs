@@ -1,6 +1,7 @@
 //! Errors and notices with source locations. They are collected, so that one run reports all of
 //! them.
 
+mod no_break;
 pub(super) mod secrets;
 
 use std::collections::hash_map::Entry;
@@ -119,6 +120,7 @@ pub(super) struct Findings {
     pub(super) budget: Budget,
     pub(super) secrets: secrets::Secrets,
     pub(super) unset: UnsetVariables,
+    pub(super) no_break_spaces: no_break::NoBreakSpaces,
     /// The number of errors and the number of notices. Once a count exceeds its limit, further
     /// diagnostics of that severity go to `discarded`.
     counts: [usize; 2],
@@ -195,6 +197,7 @@ impl Findings {
     /// merge) are left out, and equal notices become one.
     pub(super) fn into_sorted(mut self, files: &[&str]) -> Vec<Diagnostic> {
         self.secrets.redact(&mut self.found);
+        self.found.iter_mut().for_each(|diagnostic| self.no_break_spaces.explain(diagnostic));
         let rank: HashMap<_, _> = files.iter().copied().zip(0..files.len()).rev().collect();
         self.found.sort_by_cached_key(|d| {
             d.place.as_ref().map(|p| (rank.get(&*p.file), p.line, p.column, d.severity as u8))

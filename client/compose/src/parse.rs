@@ -23,6 +23,7 @@ pub(super) fn parse(file: &Arc<str>, text: &str, findings: &mut Findings) -> Vec
         findings.error(&place(file, 1, 0), Limit::FileBytes.to_string());
         return Vec::new();
     }
+    findings.no_break_spaces.scan(file, text);
     let text = lenient::repaired(text);
     let anchors = BTreeMap::new();
     let anchor_ids = BTreeMap::new();
@@ -32,11 +33,13 @@ pub(super) fn parse(file: &Arc<str>, text: &str, findings: &mut Findings) -> Vec
         Ok(documents) => return documents,
         Err(Stop::TooLarge(place, limit)) => (place, limit.to_string()),
         Err(Stop::Syntax(error)) => {
+            let place = place(file, error.marker().line(), error.marker().col());
+            let suspect = findings.no_break_spaces.describe_earlier(&place).unwrap_or_default();
             let message = match error.kind() {
                 ErrorKind::RecursionLimitExceeded => Limit::Depth.to_string(),
-                _ => format!("invalid YAML: {}", error.info()),
+                _ => format!("invalid YAML: {}{suspect}", error.info()),
             };
-            (place(file, error.marker().line(), error.marker().col()), message)
+            (place, message)
         }
     };
     findings.error(&place, message);
@@ -313,6 +316,23 @@ mod tests {
         let get = |key| c.get(key).and_then(Node::scalar);
         assert_eq!((get("x"), get("y"), get("z")), (Some("3"), Some("1"), Some("2")));
         assert!(problems.is_empty(), "{problems:?}");
+    }
+
+    #[test]
+    fn an_error_at_a_no_break_space_names_it() {
+        for (text, line) in [
+            ("a:\n  b:\u{a0}1\n  c: 2\n", 2),
+            ("a:\n  b: 1\n  c:\u{a0}2\n  d: 3\n", 3),
+            ("a:\n  b: 1\n \u{a0}c: 2\n", 3),
+        ] {
+            let problems = read(text).1.concat();
+            assert!(
+                problems.contains(&format!("line {line} has a no-break space (U+00A0)")),
+                "{problems}"
+            );
+        }
+        assert!(!read("a: 1 # \u{a0}\nb: [\n").1.concat().contains("no-break"));
+        assert!(read("a: x\u{a0}y\n").1.is_empty());
     }
 
     #[test]
