@@ -6,6 +6,7 @@ mod actions;
 pub(crate) mod addresses;
 mod confirmation;
 mod crashes;
+mod events;
 mod exits;
 mod listing;
 mod processes;

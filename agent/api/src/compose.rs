@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use types::spec::Selector;
+use types::spec::{Selector, check_name};
 
 use crate::types::NetworkRequest;
 
@@ -35,6 +35,8 @@ pub const NETWORK: &str = "com.docker.compose.network";
 /// The label with a hash of a network's settings. If it differs, Compose stops the containers and
 /// recreates the network.
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
+/// The label that is `True` on a one-off container.
+const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The prefix of all Compose labels.
 pub const PREFIX: &str = "com.docker.compose.";
 /// The label with the name of a container's task, in the Swarm dialect.
@@ -48,6 +50,8 @@ pub const STARTED_BY_UP: &str = "overlayd.up";
 pub const IMPORTED: &str = "io.overlayd.imported";
 /// The label of the standbys that `overlayd up` creates. Its value is `true`.
 pub const STANDBY: &str = "overlayd.standby";
+/// The label with a replica's slot, in the Swarm dialect.
+pub const SLOT: &str = "io.overlayd.slot";
 /// The label of the containers whose mounts do not tie them to their host. Its value is `true`.
 pub const STATELESS: &str = "io.overlayd.stateless";
 /// The image's name in the project's files, on a container that was created from a release's tag.
@@ -62,6 +66,21 @@ pub const ORIGINAL: &str = "io.overlayd.original";
 /// The label with the short ID of the pruned container that an agent has created this one for. The
 /// IDs of its predecessors follow, separated by commas.
 pub const RECREATED_FROM: &str = "io.overlayd.recreated-from";
+
+/// The name that `stack ps` gives a deployed container on `node`: `SERVICE.SLOT`, `SERVICE.standby`,
+/// or else `SERVICE.NODE`. `label` looks up the container's labels.
+pub fn replica_name<'a>(label: impl Fn(&str) -> Option<&'a String>, node: &str) -> Option<String> {
+    let is_one_off = label(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    label(STARTED_BY_UP).filter(|_| !is_one_off)?;
+    let service = format!("{}_{}", label(PROJECT)?, label(SERVICE)?).to_lowercase();
+    let slot = label(SLOT).and_then(|slot| slot.parse::<u32>().ok());
+    // A worker chooses its labels, and the name appears in messages.
+    check_name(&service).then(|| match slot {
+        _ if label(STANDBY).is_some() => format!("{service}.standby"),
+        Some(slot) => format!("{service}.{slot}"),
+        None => format!("{service}.{node}"),
+    })
+}
 
 /// The start of the paths that lock a project on a node.
 pub fn lock_prefix(node_id: &str, project: &str) -> String {

@@ -31,7 +31,10 @@ fn apply_names(events: Vec<Event>) -> Vec<Event> {
         } else if event.provisional_name.is_none() {
             unnamed.entry(key).and_modify(|positions| positions.push(merged.len()));
         } else if let Some(positions) = unnamed.remove(&key) {
-            positions.iter().for_each(|at| merged[*at].name.clone_from(&event.name));
+            for at in &positions {
+                merged[*at].name.clone_from(&event.name);
+                merged[*at].replica.clone_from(&event.replica);
+            }
             let created = &mut merged[positions[0]];
             if event.action == "updated" {
                 // The detail of an update lists the changed fields first.
@@ -63,7 +66,7 @@ fn merge_observers(events: Vec<Event>) -> Vec<Event> {
         let about = about
             .filter(|subject| subject.contains('/') && !subject.contains(' '))
             .map(str::to_owned);
-        let object = (event.subject.clone(), event.name.clone(), about);
+        let object = (event.subject.clone(), event.display_name(), about);
         let observation = (object.clone(), event.action.clone(), event.detail.clone());
         let previous = last_of_host.entry((host.clone(), object)).or_insert(None);
         let equal = last_equal.get(&observation).copied().filter(|at| {
@@ -107,6 +110,18 @@ mod tests {
             one_per_change(first.into_iter().chain(later).map(seen).collect()),
             Vec::from_iter(merged.into_iter().chain(later).map(seen))
         );
+    }
+
+    #[test]
+    fn replicas_with_one_container_name_are_not_merged() {
+        let crash = |(replica, host): (&str, &str)| Event {
+            name: "shop-db-1".into(),
+            replica: Some(replica.into()),
+            node: Some(host.into()),
+            ..Event::default()
+        };
+        let crashes = [("shop_db.1", "h1"), ("shop_db.2", "h2")].map(crash);
+        assert_eq!(one_per_change(crashes.to_vec()), crashes);
     }
 
     #[test]

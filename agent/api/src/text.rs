@@ -4,6 +4,12 @@ use std::fmt::Display;
 
 use types::spec::{HealthGate, Probe};
 
+/// Replaces "this host" and "this node" in an agent's message with `host`, for a reader who is on
+/// another machine.
+pub fn with_host_name(message: &str, host: &str) -> String {
+    message.replace("this host", host).replace("this node", host)
+}
+
 /// Describes a service's health check in one line. Pass it through
 /// [`mask::health`](crate::mask::health) before printing it.
 pub fn health_text(health: &HealthGate) -> String {

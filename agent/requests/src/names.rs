@@ -21,6 +21,48 @@ pub fn own_name(endpoint: &gossip::Endpoint) -> String {
     endpoint.body.name.clone().unwrap_or_else(|| endpoint.body.id.short())
 }
 
+/// The name that `stack ps` gives the endpoint's container, if it is deployed: `shop_db.2`.
+pub fn replica_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> Option<String> {
+    let labels = &endpoint.body.labels;
+    // Check first, because the look-up of a node's name scans all nodes.
+    labels.get(compose::STARTED_BY_UP)?;
+    compose::replica_name(|key| labels.get(key), &state.node_name(endpoint.node))
+}
+
+/// The [`replica_name`] and the container's ID, as plans print a name that several containers have.
+pub fn unique_replica_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> Option<String> {
+    Some(format!("{}.{}", replica_name(endpoint, state)?, crate::containers::id(&endpoint.body)?))
+}
+
+/// The endpoints with this [`replica_name`] or [`unique_replica_name`], in any case.
+pub fn replicas_named<'a>(state: &'a ClusterState, text: &str) -> Vec<&'a gossip::Endpoint> {
+    let text = text.to_ascii_lowercase();
+    let is_named = |endpoint: &&gossip::Endpoint| {
+        let project = endpoint.body.labels.get(compose::PROJECT);
+        let mut names = [replica_name, unique_replica_name]
+            .into_iter()
+            .filter_map(|name| name(endpoint, state));
+        project.is_some_and(|project| text.starts_with(project))
+            && names.any(|name| name.eq_ignore_ascii_case(&text))
+    };
+    state.endpoints.values().filter(is_named).collect()
+}
+
+/// The endpoint's [`replica_name`], or else its own. If two containers of a host have the same
+/// replica name, the container's ID follows.
+pub fn display_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
+    let Some(name) = replica_name(endpoint, state) else { return own_name(endpoint) };
+    let neighbours = state.endpoints.with(gossip::Tag::Node(endpoint.body.network, endpoint.node));
+    let mut siblings = neighbours.filter(|other| {
+        other.body.id != endpoint.body.id && other.body.service == endpoint.body.service
+    });
+    if siblings.any(|other| replica_name(other, state).as_ref() == Some(&name)) {
+        unique_replica_name(endpoint, state).unwrap_or(name)
+    } else {
+        name
+    }
+}
+
 /// `network/name`, with the start of the id where there is no name.
 pub fn full_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
     let network = state.networks.get(&endpoint.body.network);
@@ -138,6 +180,33 @@ pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a S
 mod tests {
     use super::*;
     use desired::testing::Cluster;
+
+    #[test]
+    fn a_deployed_container_has_the_name_that_stack_ps_shows() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(1, app, "shop-web-1", "10.0.0.2");
+        let shown = |cluster: &Cluster| display_name(&cluster.state.endpoints[&id], &cluster.state);
+        assert_eq!(shown(&cluster), "shop-web-1");
+        cluster.label_as_deployed(id);
+        let twin = cluster.endpoint(1, app, "shop-web-2", "10.0.0.3");
+        assert_eq!(shown(&cluster), "shop_web.host1");
+        cluster.label_as_deployed(twin);
+        cluster.body(id).aliases = vec!["cafe456789ab".into()];
+        assert_eq!(shown(&cluster), "shop_web.host1.cafe456789ab");
+        assert_eq!(replicas_named(&cluster.state, &shown(&cluster)).len(), 1);
+        assert_eq!(replicas_named(&cluster.state, "Shop_Web.host1").len(), 2);
+        for (label, value, expected) in [
+            (compose::SLOT, "2", "shop_web.2"),
+            (compose::STANDBY, "true", "shop_web.standby"),
+            (compose::SERVICE, "$(reboot)", "shop-web-1"),
+            (compose::SERVICE, "web", "shop_web.standby"),
+            (gossip::EndpointBody::ONE_OFF, "True", "shop-web-1"),
+        ] {
+            cluster.body(id).labels.insert(label.into(), value.into());
+            assert_eq!(shown(&cluster), expected);
+        }
+    }
 
     #[test]
     fn a_name_that_two_nodes_have_means_neither() {

@@ -276,6 +276,25 @@ pub fn describe_denial<'a>(state: &ClusterState, rules: impl Iterator<Item = &'a
     }
 }
 
+/// The cause of a denial, if the server has only policies for other connections.
+pub const NO_POLICY: &str = "no policy allows it";
+
+/// Names the setting that closes a server with these `rules` to unlisted clients. A policy closes
+/// its target too, but it is about another connection, and so is not named.
+pub fn describe_isolation<'a>(
+    state: &ClusterState,
+    network: &Network,
+    mut rules: impl Iterator<Item = &'a Rule>,
+) -> Option<String> {
+    match rules.find(|rule| matches!(rule.by, RuleSource::Service(_))) {
+        Some(rule) => Some(describe_rule(state, rule)),
+        None if network.settings.isolated => {
+            Some(format!("network {} is isolated", network.settings.name))
+        }
+        None => None,
+    }
+}
+
 /// Describes the rule that allows a connection.
 pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
     let service = |id| state.describe_service(id).unwrap_or_default();

@@ -4,7 +4,7 @@
 //! all hosts.
 
 pub(super) mod changes;
-pub(super) mod entry;
+pub(crate) mod entry;
 mod log;
 pub(super) mod requests;
 pub(super) mod retention;
@@ -120,7 +120,7 @@ impl Events {
     }
 
     /// Streams an entry, and logs it unless the log already has that change.
-    pub(super) fn record(&self, entry: Entry) {
+    pub(crate) fn record(&self, entry: Entry) {
         let entry = Arc::new(entry.bounded());
         if self.0.log.push(entry.clone()) {
             self.0.log_changed.notify_one();

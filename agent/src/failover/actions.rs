@@ -267,7 +267,8 @@ impl Executor {
 
     fn announce(&self, action: &'static str, reason: &str) {
         let detail = format!("{reason}, service {}", self.container.service_name());
-        self.joined.host.events.announce("container", &self.container.name, action, Some(detail));
+        let label = |key: &str| self.container.labels.get(key);
+        super::events::announce(&self.joined, &self.container.name, label, action, detail);
     }
 }
 

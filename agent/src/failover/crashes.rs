@@ -53,7 +53,8 @@ impl<'a> CrashRecorder<'a> {
         };
         let restarts = api::text::count(counts.restarts, "restart");
         let detail = format!("{cause}, after {restarts}, service {service}");
-        self.joined.host.events.announce("container", subject.name, action, Some(detail));
+        let label = |key: &str| message.actor.as_ref()?.attributes.as_ref()?.get(key);
+        super::events::announce(self.joined, subject.name, label, action, detail);
     }
 }
 

@@ -207,7 +207,8 @@ impl Task<'_> {
         docker.rename_container(&id, RenameContainerOptions { name: name.clone() }).await?;
         info!(container = name, "recreated a removed container");
         let detail = format!("it was removed, service {}", old.service_name());
-        self.joined.host.events.announce("container", name, "recreated", Some(detail));
+        let label = |key: &str| old.labels.get(key);
+        super::events::announce(self.joined, &name, label, "recreated", detail);
         self.await_listing(&id).await;
         Ok(())
     }

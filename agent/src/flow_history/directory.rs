@@ -8,14 +8,14 @@ use std::net::IpAddr;
 use api::compose;
 use api::types::{FlowPeer, FlowPeerKind};
 use desired::addresses::{families, gateway};
-use desired::rules::{RuleSource, Rules, Verdict};
+use desired::rules::{Rules, Verdict};
 use desired::test_networks::is_test_network;
 use gossip::service::{Exposed, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Tag};
 use overlay::flow_counters::{FlowKey, FlowPath};
-use requests::names::{full_name, own_name};
+use requests::names::{full_name, own_name, replica_name, unique_replica_name};
 use requests::policies::border::Border;
-use requests::policies::describe_rule;
+use requests::policies::{NO_POLICY, describe_isolation, describe_rule};
 
 use super::history::{Edge, Side};
 use crate::storage::last_addresses::{ContainerKey, LastAddresses};
@@ -200,7 +200,7 @@ impl<'a> Directory<'a> {
         server: IpAddr,
     ) -> Resolution {
         let endpoints = [client, server].map(|at| self.endpoint_at(network, at));
-        let policy = endpoints[1].and_then(|server| self.isolating_policy(network, server));
+        let policy = endpoints[1].and_then(|server| self.cause_of_denial(network, server));
         let mut is_partial = false;
         let mut side = |endpoint: Option<&'a Endpoint>, at| match endpoint {
             Some(endpoint) => self.workload(endpoint, network, None),
@@ -245,13 +245,13 @@ impl<'a> Directory<'a> {
         }
     }
 
-    fn isolating_policy(&mut self, network: &'a Network, server: &Endpoint) -> Option<String> {
+    /// Returns `None` if the server is no longer isolated.
+    fn cause_of_denial(&mut self, network: &'a Network, server: &Endpoint) -> Option<String> {
         let state = self.state;
-        let mut rules = self.index(network).rules.as_ref()?.about(server.body.id);
-        let rule =
-            rules.find(|rule| matches!(rule.by, RuleSource::Policy(_) | RuleSource::Service(_)));
-        let isolated = || format!("network {} is isolated", network.settings.name);
-        rule.map(|rule| describe_rule(state, rule)).or(network.settings.isolated.then(isolated))
+        let rules = self.index(network).rules.as_ref()?;
+        let has_policies = rules.about(server.body.id).next().is_some();
+        let isolation = describe_isolation(state, network, rules.about(server.body.id));
+        isolation.or_else(|| has_policies.then(|| NO_POLICY.into()))
     }
 
     /// Describes an endpoint as one side of an edge. It is named after `service`, or else after a
@@ -268,6 +268,8 @@ impl<'a> Directory<'a> {
             None => side(FlowPeerKind::Endpoint, self.name(endpoint, network)),
         };
         side.aliases.extend(service.map(|_| own_name(endpoint)));
+        side.aliases.extend(replica_name(endpoint, self.state));
+        side.aliases.extend(unique_replica_name(endpoint, self.state));
         side.aliases.push(full_name(endpoint, self.state));
         let host = self.state.nodes.get(&endpoint.node).and_then(|node| node.facts.as_ref());
         side.aliases.extend(host.map(|host| format!("{}/{}", host.name, own_name(endpoint))));
@@ -492,6 +494,20 @@ mod tests {
             let expected = format!("{name} > Service db: network app is isolated");
             assert_eq!(shown(&cluster, &router, path), expected);
         }
+    }
+
+    #[test]
+    fn a_denial_is_not_blamed_on_another_clients_policy() {
+        let (mut cluster, app, _) = shop();
+        let [from, to] = ["api", "db-1"].map(|name| gossip::Party::Named(name.into()));
+        let policy = gossip::PolicyBody::new(app, from, to, [].into());
+        cluster.state.policies.insert(policy.id(), policy);
+        let vni = cluster.state.networks[&app].body.vni;
+        let router = Origin::Network { vni, names: [].into() };
+        let path = FlowPath::Denied { client: ip("10.0.0.2"), server: ip("10.0.0.3") };
+        assert_eq!(shown(&cluster, &router, path), "web > Service db: no policy allows it");
+        cluster.state.networks.get_mut(&app).expect("made").settings.isolated = true;
+        assert_eq!(shown(&cluster, &router, path), "web > Service db: network app is isolated");
     }
 
     #[test]

@@ -12,6 +12,10 @@ pub struct Event {
     pub subject: String,
     /// The object's name or ID.
     pub name: String,
+    /// The name that `stack ps` shows, such as `shop_db.2`, if the object is a deployed container or
+    /// its endpoint. `name` has the container's name, which can repeat across hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<String>,
     /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`.
     /// `docs/reference/events.md` lists the actions.
     pub action: String,
@@ -34,6 +38,17 @@ pub struct Event {
     pub provisional_name: Option<String>,
 }
 
+impl Event {
+    /// The name to show: `name`, with the replica's name in place of the container's.
+    pub fn display_name(&self) -> String {
+        match (&self.replica, self.name.split_once('/')) {
+            (None, _) => self.name.clone(),
+            (Some(replica), None) => replica.clone(),
+            (Some(replica), Some((network, _))) => format!("{network}/{replica}"),
+        }
+    }
+}
+
 /// Selects events. An event must meet all given conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventQuery {
@@ -46,7 +61,7 @@ pub struct EventQuery {
     /// The kind of object, such as `service`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// Text that the event's name or detail contains, in any case.
+    /// Text that the event's name, replica or detail contains, in any case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -59,7 +74,8 @@ impl EventQuery {
     pub fn matches(&self, event: &Event) -> bool {
         let mentions = |name: &String| {
             let name = name.to_lowercase();
-            let mut texts = [&event.name].into_iter().chain(&event.detail);
+            let shown = event.display_name();
+            let mut texts = [&event.name, &shown].into_iter().chain(&event.detail);
             texts.any(|text| text.to_lowercase().contains(&name))
         };
         self.since_unix_ms.is_none_or(|since| since <= event.at_unix_ms)

@@ -64,8 +64,8 @@ pub struct FlowEdge {
     pub port: Option<u16>,
     /// Whether a policy denied the connections.
     pub denied: bool,
-    /// The policy that allows the connections, or the one that isolates their destination, or the
-    /// list that denies them. It is absent if no policy applies.
+    /// The policy that allows the connections, or the cause of their denial. It is absent if no
+    /// policy applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     /// The names or addresses that `allow_to` must list for these connections. It is empty if they

@@ -7,11 +7,11 @@ use super::{Event, Protocol};
 /// A request to explain why a connection works or fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyRequest {
-    /// The client: an endpoint's name, `network/name`, alias or ID, a service's name, or `outside`
-    /// for a client of a published port.
+    /// The client: an endpoint's name, `network/name`, alias or ID, a replica such as `shop_db.2`,
+    /// a service's name or ID, or `outside` for a client of a published port.
     pub from: String,
-    /// The destination as the client names it: a DNS name or an address. For `outside`, a node, its
-    /// address or a service.
+    /// The destination as the client names it: a DNS name or an address, or else a replica. For
+    /// `outside`, a node, its address or a service.
     pub to: String,
     /// The destination port. Without it, a service's only port is used, or else ICMP echo.
     #[serde(default, skip_serializing_if = "Option::is_none")]

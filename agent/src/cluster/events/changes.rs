@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use gossip::service::{EndpointHealth, Health, Service};
 use gossip::{ClusterState, Endpoint, Hlc, Kind, Network, Node, NodeId, Role};
-use requests::names::full_name;
+use requests::names::{full_name, replica_name};
 use types::Diff as _;
 
 use super::entry::{Entry, Origin, Witness};
@@ -355,6 +355,7 @@ impl Transition<'_> {
         let state = if new.is_some() { self.after } else { self.before };
         let entry = |action| {
             let entry = Entry::new("endpoint", full_name(endpoint, state), action);
+            let entry = entry.replica(replica_name(endpoint, state));
             // Mark the change as recurring. A node chooses its own endpoint ids, and could
             // otherwise hide an event as a duplicate by reusing an id.
             entry.origin(Origin::node(node)).recurring(id)
@@ -401,6 +402,7 @@ impl Transition<'_> {
         let id = endpoint.body.id;
         let entry = |action| {
             let entry = Entry::new("backend", full_name(endpoint, self.after), action);
+            let entry = entry.replica(replica_name(endpoint, self.after));
             entry.origin(Origin::node(endpoint.node)).detail(fields::place(endpoint, self.after))
         };
         if let Some(new) = new.filter(|new| old.is_none_or(|old| old.health != new.health)) {

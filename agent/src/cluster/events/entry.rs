@@ -77,6 +77,11 @@ impl Entry {
         self
     }
 
+    pub(crate) fn replica(mut self, name: Option<String>) -> Self {
+        self.event.replica = name;
+        self
+    }
+
     pub(crate) fn provisional_name(mut self, name: Option<String>) -> Self {
         self.event.provisional_name = name;
         self
@@ -113,7 +118,8 @@ impl Entry {
             bound(detail, MAX_DETAIL);
         }
         [subject, action].into_iter().chain(requested_by).for_each(|word| bound(word, MAX_WORD));
-        self.event.provisional_name.iter_mut().for_each(|name| bound(name, MAX_NAME));
+        let other_names = self.event.provisional_name.iter_mut().chain(&mut self.event.replica);
+        other_names.for_each(|name| bound(name, MAX_NAME));
         if let Origin::Node(id) = &mut self.origin {
             bound(id, MAX_WORD);
         }

@@ -118,7 +118,7 @@ impl Unnamed {
 /// Whether two events are duplicates. The history may hold another host's copy of a streamed event,
 /// with a slightly different time.
 fn is_same(a: &Event, b: &Event) -> bool {
-    (&a.subject, &a.name, &a.action) == (&b.subject, &b.name, &b.action)
+    (&a.subject, &a.name, &a.replica, &a.action) == (&b.subject, &b.name, &b.replica, &b.action)
         && a.at_unix_ms.abs_diff(b.at_unix_ms) <= SAME_EVENT_MS
 }
 
@@ -145,7 +145,8 @@ pub(super) fn line(event: &Event, with_date: bool) -> String {
     ];
     let notes: Vec<_> = notes.into_iter().flatten().collect();
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
-    let line = format!("{at} {} {} {}{detail}{notes}", event.subject, event.name, event.action);
+    let name = event.display_name();
+    let line = format!("{at} {} {name} {}{detail}{notes}", event.subject, event.action);
     harmless(&line, &[]).into_owned()
 }
 
@@ -188,6 +189,23 @@ mod tests {
             line(&event, true),
             "9999-12-31T23:59:59.000Z node h2 suspect: a\\nb (seen by h1)"
         );
+    }
+
+    #[test]
+    fn a_replica_is_shown_by_its_slot_and_found_by_either_name() {
+        let event = Event {
+            subject: "endpoint".into(),
+            name: "app/shop-db-1".into(),
+            replica: Some("shop_db.2".into()),
+            action: "attached".into(),
+            ..Event::default()
+        };
+        assert_eq!(line(&event, false), "00:00:00.000Z endpoint app/shop_db.2 attached");
+        for name in ["shop-db-1", "shop_db.2", "app/shop_db.2"] {
+            assert!(
+                EventQuery { name: Some(name.into()), ..EventQuery::default() }.matches(&event)
+            );
+        }
     }
 
     #[test]

@@ -12,7 +12,15 @@ pub(crate) fn render(history: &EventHistory, params: &Params) -> Html {
     let is_match = |event: &Event| {
         let [detail, node, requester] = [&event.detail, &event.node, &event.requested_by]
             .map(|field| field.as_deref().unwrap_or_default());
-        filter(&[&event.subject, &event.name, &event.action, detail, node, requester])
+        filter(&[
+            &event.subject,
+            &event.name,
+            &event.display_name(),
+            &event.action,
+            detail,
+            node,
+            requester,
+        ])
     };
     let mut shown = one_per_change(history.events.clone());
     shown.retain(is_match);
@@ -39,7 +47,7 @@ fn row(event: &Event) -> Html {
     html! {
         tr {
             td.nowrap { (ago(event.at_unix_ms)) @if event.delayed { " or earlier" } }
-            td { small { (event.subject) } " " b { (event.name) } }
+            td { small { (event.subject) } " " b { (event.display_name()) } }
             td { (badge(tone, &event.action)) }
             td { @if let Some(detail) = &event.detail { (detail) } }
             td {
