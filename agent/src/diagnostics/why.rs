@@ -84,14 +84,16 @@ pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAn
             }
             failure
         })?;
+        let client =
+            client.toward(&path::endpoints_at(&state, &request.to), joined.id, &unreachable);
         let node = client.endpoint.node;
         if node != joined.id {
             joined.require_manager("probe from another node's endpoints")?;
         }
-        let name = request.to.parse::<IpAddr>().is_err().then(|| request.to.clone());
+        let name = path::needs_lookup(&state, &request.to).then(|| request.to.clone());
         let query = SourceQuery { endpoint: client.endpoint.body.id, name };
         let source = ask(&joined, node, SOURCE, &query, source_facts(agent, &joined, &query)).await;
-        let client = client.with_sandbox(&state, source.as_ref().ok())?;
+        let client = client.with_sandbox(source.as_ref().ok())?;
         let mut addresses = client.endpoints.iter().flat_map(|endpoint| endpoint.body.addresses());
         let families = [false, addresses.any(|address| address.is_ipv6())];
         Vec::from(families.map(|prefers_ipv6| planner.inside(&client, &source, prefers_ipv6)))

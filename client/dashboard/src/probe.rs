@@ -1,5 +1,4 @@
-//! Turns a flow into a `why` request. A flow names services, but a probe needs one endpoint to
-//! start from.
+//! Turns a flow into a `why` request.
 
 use api::client::Client;
 use api::error::Failure;
@@ -20,6 +19,8 @@ pub(crate) struct Probe {
 /// The endpoints and published ports of one side of a flow.
 #[derive(Default)]
 pub(crate) struct Side {
+    /// The ID of the service, if it is one.
+    pub(crate) service: Option<String>,
     pub(crate) endpoints: Vec<Endpoint>,
     /// The ports that it publishes.
     pub(crate) ports: Vec<Port>,
@@ -44,12 +45,14 @@ async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side
             }
             let serves =
                 |endpoint: &&Endpoint| serving.iter().any(|backend| backend.id == endpoint.id);
-            Side { endpoints: all.iter().filter(serves).cloned().collect(), ports: service.ports }
+            let endpoints = all.iter().filter(serves).cloned().collect();
+            Side { service: Some(service.id), endpoints, ports: service.ports }
         }
         FlowPeerKind::Endpoint => {
             let endpoints: Vec<_> =
                 all.iter().filter(|endpoint| endpoint.name == peer.name).cloned().collect();
             Side {
+                service: None,
                 ports: endpoints.iter().flat_map(|endpoint| endpoint.ports.clone()).collect(),
                 endpoints,
             }
@@ -99,10 +102,14 @@ pub(crate) fn plan(
         (FlowPeerKind::Node, _) => node_address(nodes, &flow.to.name)?,
         _ => flow.to.name.clone(),
     };
-    Ok(Probe {
-        request: WhyRequest { from: source.id.clone(), to, port, protocol },
-        client: format!("{}/{} on {}", source.network, source.name, source.node),
-    })
+    // For a service, the agent chooses the replica that probes, and evaluates the policies of all.
+    let (from, client) = match &from.service {
+        Some(id) => (id.clone(), format!("a replica of {}", flow.from.name)),
+        None => {
+            (source.id.clone(), format!("{}/{} on {}", source.network, source.name, source.node))
+        }
+    };
+    Ok(Probe { request: WhyRequest { from, to, port, protocol }, client })
 }
 
 /// Whether the endpoints are known to share a sandbox. The agent reports the sandbox only for local
@@ -185,7 +192,7 @@ mod tests {
 
     fn side(endpoints: &[(&str, &str, &str)]) -> Side {
         let endpoints = endpoints.iter().map(|(name, network, on)| endpoint(name, network, on));
-        Side { endpoints: endpoints.collect(), ports: service("db").ports }
+        Side { service: None, endpoints: endpoints.collect(), ports: service("db").ports }
     }
 
     #[test]
@@ -197,6 +204,14 @@ mod tests {
         let probe = plan(&flow("web", "db", 80), &from, &to, &nodes).expect("a probe");
         assert_eq!((&*probe.request.from, &*probe.request.to), ("id-c", "db"));
         assert_eq!(probe.client, "back/c on h2");
+    }
+
+    #[test]
+    fn a_service_is_diagnosed_as_a_whole() {
+        let replicas = side(&[("a", "app", "h0"), ("b", "app", "h1")]);
+        let from = Side { service: Some("id-web".into()), ..replicas };
+        let probe = plan(&flow("web", "db", 80), &from, &side(&[]), &[node(0), node(1)]);
+        assert_eq!(probe.expect("a probe").request.from, "id-web");
     }
 
     #[test]

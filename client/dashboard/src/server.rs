@@ -181,8 +181,10 @@ async fn content(page: Page, app: &App, status: &Status, params: &Params) -> Res
 }
 
 fn not_a_member(status: &Status) -> Failure {
-    let failure =
-        Failure::new(format!("this host is not a running cluster member (phase {})", status.phase));
+    let failure = Failure::new(format!(
+        "the connected host is not a running cluster member (phase {})",
+        status.phase
+    ));
     let hint = match status.phase.as_str() {
         "unjoined" => Some("run `overlayd init` or `overlayd join`".to_owned()),
         _ => status.problems.iter().find_map(|problem| problem.hint.clone()),

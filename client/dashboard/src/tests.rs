@@ -182,6 +182,8 @@ async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
         ("problems", &["Show all 99", "clocks_differ"]),
         ("problems?q=service_down", &["1–50 of 99"]),
         ("hosts", &["h0 → h99: VXLAN down, agent up", "and 90 more"]),
+        ("hosts?q=h99", &["h0 → h99: VXLAN down, agent up", "and 89 more"]),
+        ("hosts?q=nothing", &["No host matches"]),
         ("services", &["<tbody><tr id=\"service-id-p99_s9\"", "1–50 of 1000"]),
         ("services?q=p0_", &["at risk"]),
         ("services?name=p0_db", &["Standbys"]),

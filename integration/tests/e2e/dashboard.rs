@@ -62,6 +62,8 @@ fn dashboard(lab: &Lab) -> Result<()> {
     client.args(["-c", CLIENT, "db:5432", "search:9200"]);
     let _client = h3.spawn_command(client)?;
     let _web = start(h1, "web", &["python3", "-c", CLIENT, "api:80", "db:5432"])?;
+    let _second =
+        h2.run_with("app", "web-2", &["--service", "shop_web"], &["sleep", "infinity"])?;
 
     let (_server, url) = serve(h1)?;
     let (base, _) = url.split_once('?').context("the URL has a token")?;
@@ -75,6 +77,7 @@ fn dashboard(lab: &Lab) -> Result<()> {
     holds(browser, &format!("location.href == '{base}'"))?;
     map_works_by_keyboard(browser)?;
     map_fits_zooms_and_pans(browser)?;
+    remedy_covers_all_replicas(browser, h1)?;
     let _mail = start(h2, "mail", &["sleep", "infinity"])?;
     for (page, condition) in [
         ("services?name=shop_mail&output=true", "main.innerText.includes('pw42')"),
@@ -119,7 +122,37 @@ fn dashboard(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
     }
-    Ok(())
+
+    lab.cut(&[1, 2], &[3])?;
+    open(browser, &format!("{base}hosts?q=h3"))?;
+    let faults = "document.querySelector('.faults').innerText";
+    holds(browser, &format!("['h1 → h3', 'h2 → h3'].every(path => {faults}.includes(path))"))?;
+    holds(browser, &format!("!{faults}.includes('h3 → ')"))?;
+    lab.heal()
+}
+
+/// The denied edge fails while only the replica that probes is allowed, and works after its remedy.
+fn remedy_covers_all_replicas(browser: &Browser<'_>, host: &Host) -> Result<()> {
+    let edge =
+        "document.querySelector('.edge[aria-label=\"shop_web to shop_db, 5432/tcp, denied\"]')";
+    let await_panel = |words: &str| {
+        eventually(&format!("the diagnosis says {words}"), TIMEOUT, || {
+            browser.eval(&format!("{edge}.focus()"))?;
+            browser.press(ENTER)?;
+            holds(browser, "diagnosis.querySelector('.verdict, .failure')")?;
+            let text = browser.eval("diagnosis.innerText")?;
+            let text = text.as_str().context("the panel has no text")?;
+            ensure!(text.contains(words), "{text}");
+            Ok(text.to_owned())
+        })
+    };
+    host.overlayd(&["policy", "allow", "web-1", "db:5432"])?.ok()?;
+    let panel = await_panel("web-2 may not reach db-1")?;
+    ensure!(panel.contains("Fails at the policy stage"), "{panel}");
+    let remedy = panel.lines().find_map(|line| line.strip_prefix("To allow it, run overlayd "));
+    host.overlayd(&Vec::from_iter(remedy.context("no remedy")?.split(' ')))?.ok()?;
+    await_panel("The connection works")?;
+    browser.press(ESCAPE)
 }
 
 /// Starts a dashboard, and returns its URL.

@@ -1,16 +1,27 @@
-//! Finds the endpoint that a diagnosis starts from.
+//! Finds the containers that a diagnosis is about, and the one that it probes from.
+
+use std::collections::BTreeMap;
 
 use api::error::Failure;
 use codes::ErrorCode;
-use gossip::{ClusterState, Endpoint, NetworkId, NodeId};
+use desired::Unreachable;
+use gossip::service::{Ineligibility, Service};
+use gossip::{ClusterState, Endpoint, NetworkId, NodeId, ServiceId};
 use requests::{containers, endpoints, names};
 
 use super::facts::SourceFacts;
+use super::finding::untrusted;
 
 /// The client of a connection.
 #[derive(Debug)]
 pub(super) struct Client<'a> {
-    text: &'a str,
+    state: &'a ClusterState,
+    /// The name that the request has for it.
+    pub(super) text: &'a str,
+    /// The service that this name means.
+    pub(super) service: Option<&'a Service>,
+    /// The endpoints of all containers that this name means, with the best to probe from first.
+    candidates: Vec<&'a Endpoint>,
     /// The endpoint in whose sandbox the probes run.
     pub(super) endpoint: &'a Endpoint,
     /// All endpoints of that sandbox. Until the client's host has listed them, this field holds the
@@ -19,8 +30,8 @@ pub(super) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    /// Finds an endpoint by name, a backend of a service, or an endpoint by alias. Endpoints on the
-    /// node `this` are preferred.
+    /// Finds an endpoint by name, the backends of a service, or endpoints by replica name or alias.
+    /// Endpoints on the node `this` are preferred.
     ///
     /// # Errors
     /// Nothing matches, or the name is ambiguous.
@@ -29,40 +40,84 @@ impl<'a> Client<'a> {
         this: NodeId,
         text: &'a str,
     ) -> Result<Self, Failure> {
-        let all = || state.endpoints.values();
         let has_alias = |endpoint: &&Endpoint| {
             endpoint.body.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(text))
         };
-        let is_service = !state.services_named(text).is_empty();
-        let is_alias = all().any(|endpoint| has_alias(&endpoint));
+        let mut group = names::replicas_named(state, text);
+        if group.is_empty() {
+            group.extend(state.endpoints.values().filter(has_alias));
+        }
+        let services = state.services_named(text);
+        let is_service_id =
+            text.parse::<ServiceId>().is_ok_and(|id| state.services.contains_key(&id));
+        let is_service = is_service_id || !services.is_empty();
         let mut named = endpoints::matching(state, this, text);
-        if is_service || is_alias {
+        if is_service || !group.is_empty() {
             named.retain(|endpoint| !endpoints::is_abbreviated(state, endpoint, text));
+        }
+        // A container that is named after its service stands for that service.
+        let is_replica =
+            |endpoint: &&Endpoint| matches!(services[..], [service] if service.matches(endpoint));
+        if is_service_id || named.iter().all(is_replica) {
+            named.clear();
         }
         if let Some(endpoint) = named.first().copied() {
             if named.iter().any(|other| other.node != endpoint.node) {
                 return Err(endpoints::ambiguous(state, &named, text));
             }
-            return Ok(Self { text, endpoint, endpoints: named });
+            let candidates = vec![endpoint];
+            return Ok(Self { state, text, service: None, candidates, endpoint, endpoints: named });
         }
-        let (endpoint, missing) =
-            if (is_alias && !is_service) || state.find_services(text).is_empty() {
-                let endpoint = all().filter(has_alias).min_by_key(|endpoint| endpoint.node != this);
-                (endpoint, format!("no endpoint, container or service is named {text}"))
-            } else {
-                let service = names::find_service(state, text)?;
-                let backends = state.backends_of(service).into_iter();
-                let best = backends.min_by_key(|backend| {
-                    (backend.endpoint.node != this, backend.ineligible.is_some())
-                });
-                let missing = format!("service {} has no backend to probe from", service.name());
-                (best.map(|backend| backend.endpoint), missing)
-            };
-        let endpoint = endpoint.ok_or_else(|| {
-            Failure::not_found(ErrorCode::UnknownEndpoint, missing).hint("overlayd endpoint ls")
-        })?;
-        let siblings = all().filter(|other| containers::key(other) == containers::key(endpoint));
-        Ok(Self { text, endpoint, endpoints: siblings.collect() })
+        if (!group.is_empty() && !is_service) || state.find_services(text).is_empty() {
+            group.sort_by_key(|endpoint| endpoint.node != this);
+            let missing = format!("no endpoint, container or service is named {text}");
+            return Self::among(state, text, None, group).ok_or_else(|| unknown(missing));
+        }
+        let service = names::find_service(state, text)?;
+        let mut backends = state.backends_of(service);
+        backends.retain(|backend| backend.ineligible != Some(Ineligibility::NodeNotAllowed));
+        backends
+            .sort_by_key(|backend| (backend.endpoint.node != this, backend.ineligible.is_some()));
+        let candidates = backends.into_iter().map(|backend| backend.endpoint).collect();
+        let missing = format!("service {} has no backend to probe from", service.name());
+        Self::among(state, text, Some(service), candidates).ok_or_else(|| unknown(missing))
+    }
+
+    fn among(
+        state: &'a ClusterState,
+        text: &'a str,
+        service: Option<&'a Service>,
+        candidates: Vec<&'a Endpoint>,
+    ) -> Option<Self> {
+        let endpoint = *candidates.first()?;
+        let endpoints = siblings(state, endpoint);
+        Some(Self { state, text, service, candidates, endpoint, endpoints })
+    }
+
+    /// Chooses the container that can best probe `servers`. It should be on a host that `this` can
+    /// ask, share a network with them, and not be the only server itself.
+    pub(super) fn toward(
+        mut self,
+        servers: &[&Endpoint],
+        this: NodeId,
+        unreachable: &Unreachable,
+    ) -> Self {
+        let rank = |endpoint: &&&Endpoint| {
+            let node = endpoint.node;
+            let key = containers::key(endpoint);
+            (
+                node != this && !self.state.is_manager(this),
+                unreachable.nodes.contains(&node) || unreachable.agents.contains(&node),
+                servers.iter().all(|server| server.body.network != endpoint.body.network),
+                servers.iter().all(|server| containers::key(server) == key),
+            )
+        };
+        let best = self.candidates.iter().min_by_key(rank).copied();
+        if let Some(best) = best.filter(|best| best.body.id != self.endpoint.body.id) {
+            self.endpoint = best;
+            self.endpoints = siblings(self.state, best);
+        }
+        self
     }
 
     /// Adopts the host's list of the sandbox's endpoints. A container has one on each of its
@@ -70,11 +125,8 @@ impl<'a> Client<'a> {
     ///
     /// # Errors
     /// The name matches endpoints of different sandboxes.
-    pub(super) fn with_sandbox(
-        mut self,
-        state: &'a ClusterState,
-        source: Option<&SourceFacts>,
-    ) -> Result<Self, Failure> {
+    pub(super) fn with_sandbox(mut self, source: Option<&SourceFacts>) -> Result<Self, Failure> {
+        let state = self.state;
         let Some(source) = source else { return Ok(self) };
         let is_inside = |endpoint: &Endpoint| {
             endpoint.body.id == self.endpoint.body.id
@@ -91,7 +143,34 @@ impl<'a> Client<'a> {
     }
 
     pub(super) fn name(&self) -> String {
-        names::own_name(self.endpoint)
+        names::display_name(self.endpoint, self.state)
+    }
+
+    /// The endpoints of each container that the client's name means, apart from the one that probes.
+    pub(super) fn others(&self) -> Vec<Vec<&'a Endpoint>> {
+        let mut others: BTreeMap<_, _> = self
+            .candidates
+            .iter()
+            .map(|endpoint| (containers::key(endpoint), Vec::new()))
+            .collect();
+        others.remove(&containers::key(self.endpoint));
+        for endpoint in self.state.endpoints.values() {
+            if let Some(endpoints) = others.get_mut(&containers::key(endpoint)) {
+                endpoints.push(endpoint);
+            }
+        }
+        others.into_values().collect()
+    }
+
+    /// Says how to put the client on `network`. An update would undo a change of one container.
+    pub(super) fn attach_advice(&self, network: &str) -> String {
+        let service = self.service.map(Service::name);
+        match service.as_ref().or(self.endpoint.body.own_service()) {
+            Some(service) => {
+                format!("Attach service {} to {network} in its file", untrusted(service))
+            }
+            None => format!("Attach {} to {network}", self.name()),
+        }
     }
 
     /// The client's endpoint on a network.
@@ -100,9 +179,22 @@ impl<'a> Client<'a> {
     }
 
     /// The names of the client's networks.
-    pub(super) fn network_names(&self, state: &ClusterState) -> String {
+    pub(super) fn network_names(&self) -> String {
+        let state = self.state;
         let networks =
             self.endpoints.iter().filter_map(|endpoint| state.networks.get(&endpoint.body.network));
         networks.map(|network| network.settings.name.as_str()).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// The endpoints of the container that has `endpoint`, according to the records.
+fn siblings<'a>(state: &'a ClusterState, endpoint: &Endpoint) -> Vec<&'a Endpoint> {
+    let key = containers::key(endpoint);
+    names::own_endpoints(state, endpoint.node)
+        .filter(|other| containers::key(other) == key)
+        .collect()
+}
+
+fn unknown(message: String) -> Failure {
+    Failure::not_found(ErrorCode::UnknownEndpoint, message).hint("overlayd endpoint ls")
 }

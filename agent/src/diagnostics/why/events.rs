@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use api::types::{Event, WhyRequest};
-use gossip::{ClusterState, NodeId};
+use desired::rules::claims;
+use gossip::{ClusterState, NodeId, Party};
 use requests::names;
 
 use super::path::Path;
@@ -45,12 +46,20 @@ pub(super) fn concerning(
         let is_removed = state.services.values().all(|service| service.name() != name);
         project.is_empty() || is_on_path(project) || (is_removed && path.servers.is_empty())
     };
+    let servers = path.servers.iter().filter_map(|server| state.endpoints.get(&server.id));
+    let mut targets: BTreeSet<_> = servers.flat_map(claims).chain([wanted.clone()]).collect();
+    if let Some((service, network)) = service.zip(path.network) {
+        targets.extend(service.body.names_on(network));
+    }
     let port = path.port.filter(|_| path.is_published && path.origin == this);
     let port = port.map(|port| format!("{port}/{}", path.protocol));
     events.retain(|Event { subject, name, .. }| match subject.as_str() {
         "node" | "agent" => nodes.contains(name),
         "network" => networks.contains(name.as_str()),
-        "policy" => name.split_once(": ").is_some_and(|(network, _)| networks.contains(network)),
+        "policy" => name.split_once(": ").is_some_and(|(network, policy)| {
+            networks.contains(network)
+                && named_target(policy).is_none_or(|name| targets.contains(name))
+        }),
         "service" => {
             service.map_or_else(|| may_have_served(name), |service| service.name() == *name)
         }
@@ -66,6 +75,13 @@ pub(super) fn concerning(
     });
     events.sort_by_key(|event| event.at_unix_ms);
     events.split_off(events.len().saturating_sub(MAX_EVENTS))
+}
+
+/// The target of a policy that reads `web to db:5432/tcp`, unless it is a label or `*`.
+fn named_target(policy: &str) -> Option<&str> {
+    let (_, rest) = policy.split_once(' ')?;
+    let target = rest.strip_prefix("to ")?.split(':').next()?;
+    matches!(target.parse(), Ok(Party::Named(_))).then_some(target)
 }
 
 /// The project in a name of `service` or of its replica: `shop` in `shop-db-1`, and empty in `db`.

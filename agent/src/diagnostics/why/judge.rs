@@ -181,7 +181,8 @@ impl Judge<'_> {
             Table::Host => "the host".to_owned(),
             Table::Network => "the network".to_owned(),
             Table::Sandbox(id) => {
-                self.state.endpoints.get(&id).map_or_else(|| id.short(), names::own_name)
+                let endpoint = self.state.endpoints.get(&id);
+                endpoint.map_or_else(|| id.short(), |own| names::display_name(own, self.state))
             }
         }
     }

@@ -4,6 +4,7 @@
 mod backends;
 mod dns;
 mod lists;
+mod policy;
 mod published;
 
 use std::collections::BTreeSet;
@@ -21,7 +22,9 @@ use types::MacAddr;
 use super::client::Client;
 use super::facts::{Direction, DnsFacts, Fact, MAX_SERVERS, SourceFacts, Table};
 use super::finding::{Finding, Stage, untrusted};
+use backends::Choice;
 
+pub(super) use dns::{endpoints_at, needs_lookup};
 pub(super) use lists::ListCheck;
 
 /// The hosts and sandboxes that a connection passes.
@@ -159,11 +162,11 @@ impl Path {
         self.is_incomplete = true;
     }
 
-    fn set_servers(&mut self, endpoints: &[&Endpoint], ipv4: bool) {
+    fn set_servers(&mut self, state: &ClusterState, endpoints: &[&Endpoint], ipv4: bool) {
         let server = |endpoint: &&Endpoint| {
             let address =
                 endpoint.body.addresses().min_by_key(|address| address.is_ipv4() != ipv4)?;
-            let name = names::own_name(endpoint);
+            let name = names::display_name(endpoint, state);
             Some(Server { id: endpoint.body.id, node: endpoint.node, name, address })
         };
         self.servers = endpoints.iter().filter_map(server).collect();
@@ -259,7 +262,10 @@ impl<'a> Planner<'a> {
     }
 
     fn source(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Finding {
-        let place = names::place(client.endpoint, self.state);
+        let mut place = place(client.endpoint, self.state);
+        if let others @ 1.. = client.others().len() {
+            place += &format!(", one of {} replicas", others + 1);
+        }
         match source.as_ref().map(|facts| &facts.programming_error) {
             Ok(None) => Stage::Source.ok(place),
             Ok(Some(programming_error)) => Stage::Source.fail(
@@ -317,10 +323,11 @@ impl<'a> Planner<'a> {
         path.network = Some(network.id);
         path.service = service.map(|service| service.id);
         let Some(from) = client.on(network.id) else {
-            let (client, own) = (client.name(), client.network_names(self.state));
+            let own = client.network_names();
+            let attach = client.attach_advice(&format!("network {name}"));
             return path.stop(Stage::Network.fail(
-                format!("{to} is on network {name}, but {client} is only on {own}"),
-                format!("Attach {client} to network {name}, or publish the port."),
+                format!("{to} is on network {name}, but {} is only on {own}", client.name()),
+                format!("{attach}, or publish the port."),
             ));
         };
         path.client_mac = Some(from.body.mac);
@@ -329,12 +336,26 @@ impl<'a> Planner<'a> {
             path.port = path.port.or_else(|| only_port(service, path.protocol));
             path.server_port = path.port;
             path.findings.extend(first.and_then(|address| self.vip(network, service, address)));
-            self.backends(path, network, service, ipv4, false);
+            // A connection to the client's own address would test neither a policy nor a tunnel.
+            let is_own = |address: &IpAddr| from.body.addresses().any(|own| own == *address);
+            let is_loop = first.as_ref().is_some_and(is_own);
+            let choice = if is_loop { Choice::PeersOf(from.body.id) } else { Choice::Balanced };
+            self.backends(path, network, service, ipv4, choice);
+            let peer = path.servers.iter().find(|server| is_loop && server.id != from.body.id);
+            if let Some(peer) = peer {
+                path.address = path.address.and(Some(peer.address));
+                if addresses.iter().all(is_own) {
+                    path.findings.push(Stage::Dns.ok(format!(
+                        "that is the client's own address, so its peers in tasks.{} are tested",
+                        service.name()
+                    )));
+                }
+            }
         } else {
             let in_family = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
             let holders: Vec<_> =
                 in_family.filter_map(|address| self.holder(network, *address)).collect();
-            path.set_servers(&holders, ipv4);
+            path.set_servers(self.state, &holders, ipv4);
             if let ([server], Some(address)) = (path.servers.as_mut_slice(), first) {
                 // Probe the address that the client uses, which may be a floating address of the
                 // server.
@@ -349,7 +370,7 @@ impl<'a> Planner<'a> {
             }
         }
         path.findings.push(Stage::Network.ok(format!("both are on {name}")));
-        path.findings.extend(self.policy(path, network, from));
+        path.findings.extend(self.policies(path, client, network));
     }
 
     /// Judges the VIP stage. Returns `None` if `address` is not a VIP of the service.
@@ -377,7 +398,7 @@ impl<'a> Planner<'a> {
         let state = self.state;
         let name = client.name();
         if address.is_loopback() {
-            path.set_servers(&[client.endpoint], address.is_ipv4());
+            path.set_servers(state, &[client.endpoint], address.is_ipv4());
             path.servers.iter_mut().for_each(|server| server.address = address);
             let message = format!("{address} is {name} itself, not its host or another container");
             return path.findings.push(Stage::Network.ok(message));
@@ -410,8 +431,8 @@ impl<'a> Planner<'a> {
         }
         if networks().all(|network| network.body.internal) {
             return path.stop(Stage::Egress.fail(
-                format!("{name} is only on internal networks: {}", client.network_names(state)),
-                format!("Attach {name} to a network that is not internal."),
+                format!("{name} is only on internal networks: {}", client.network_names()),
+                format!("{}.", client.attach_advice("a network that is not internal")),
             ));
         }
         let default_route = match source {
@@ -439,6 +460,11 @@ impl<'a> Planner<'a> {
         let host = state.node_name(exit);
         path.findings.push(Stage::Egress.ok(format!("leaves {network} through NAT on {host}")));
     }
+}
+
+/// The endpoint's name and where it is: `shop_db.2 on h3`.
+fn place(endpoint: &Endpoint, state: &ClusterState) -> String {
+    format!("{} on {}", names::display_name(endpoint, state), state.node_name(endpoint.node))
 }
 
 /// The port of a service that declares exactly one.

@@ -2,6 +2,7 @@
 
 mod evidence;
 mod lists;
+mod replicas;
 
 use api::types::{Event, LinkQuality, StageResult, WhyStage};
 use desired::Unreachable;
@@ -62,13 +63,15 @@ impl Case {
 
     fn path_after(&self, dns: DnsFacts) -> Path {
         let (state, this) = (&self.cluster.state, self.cluster.node(0));
+        let client = Client::find(state, this, &self.request.from).expect("the client");
+        let unreachable = &Unreachable::default();
+        let client = client.toward(&path::endpoints_at(state, &self.request.to), this, unreachable);
         let source = SourceFacts {
             dns: Some(dns),
             resolution: Some(self.resolution.clone()),
+            default_route: Some(client.endpoint.body.id),
             ..SourceFacts::default()
         };
-        let client = Client::find(state, this, &self.request.from).expect("the client");
-        let unreachable = &Unreachable::default();
         Planner { state, this, unreachable, request: &self.request, events: &self.events }.inside(
             &client,
             &Ok(source),
@@ -403,8 +406,8 @@ fn a_container_on_two_networks_is_one_client_but_two_sandboxes_are_ambiguous() {
     let find = || Client::find(state, cluster.node(0), "web").expect("one host");
     let endpoints = find().endpoints.iter().map(|endpoint| endpoint.body.id).collect();
     let both = SourceFacts { endpoints, ..SourceFacts::default() };
-    assert_eq!(find().with_sandbox(state, Some(&both)).expect("one sandbox").endpoints.len(), 2);
-    let error = find().with_sandbox(state, Some(&SourceFacts::default())).expect_err("two");
+    assert_eq!(find().with_sandbox(Some(&both)).expect("one sandbox").endpoints.len(), 2);
+    let error = find().with_sandbox(Some(&SourceFacts::default())).expect_err("two");
     assert_eq!(error.code, "ambiguous");
 }
 
@@ -418,8 +421,9 @@ fn only_events_about_the_path_are_kept() {
         ("node", &other_host, false),
         ("network", "app", true),
         ("network", "other", false),
-        ("policy", "app: web -> db", true),
-        ("policy", "other: web -> db", false),
+        ("policy", "app: web to db:5432/tcp", true),
+        ("policy", "app: web to cache", false),
+        ("policy", "other: web to db", false),
         ("service", "db", true),
         ("service", "blog_db", false),
         ("service", "shop_mongodb", false),

@@ -41,14 +41,17 @@ impl UnknownName {
         }
         let detached =
             events.iter().filter(|event| event.subject == "endpoint" && event.action == "detached");
-        let absent =
-            detached.filter_map(|event| event.name.split_once('/')).rfind(|(network, own)| {
-                networks.iter().any(|attached| attached.settings.name == *network)
-                    && (*own == name || is_replica(own, name))
-                    && !known.iter().any(|candidate| candidate == own)
-            });
-        if let Some((_, own)) = absent {
-            return Some(Self::Absent(untrusted(own)));
+        let mut absent = detached.filter_map(|event| {
+            let (network, own) = event.name.split_once('/')?;
+            let shown = event.replica.as_deref().unwrap_or(own);
+            let is_meant = networks.iter().any(|attached| attached.settings.name == network)
+                && (own == name || shown == name || is_replica(own, name));
+            // A replica on another host may have the same container name.
+            let is_back = shown != name && known.iter().any(|candidate| candidate == own);
+            (is_meant && !is_back).then_some(shown)
+        });
+        if let Some(shown) = absent.next_back() {
+            return Some(Self::Absent(untrusted(shown)));
         }
         let max_edits = if name.len() < 6 { 1 } else { 2 };
         let near =

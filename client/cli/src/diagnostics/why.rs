@@ -69,6 +69,12 @@ fn parse_destination(text: &str) -> Result<Destination, String> {
 
 fn render(answer: &WhyAnswer) -> String {
     let mut lines = Vec::new();
+    // The events come first, so that nothing separates a failure from its remedy.
+    if !answer.events.is_empty() {
+        lines.push("Recent events on this path:".into());
+        lines.extend(answer.events.iter().map(|event| format!("  {}", events::line(event, true))));
+        lines.push(String::new());
+    }
     for stage in &answer.stages {
         let (verdict, prefix) = match stage.result {
             StageResult::Ok => ("ok", ""),
@@ -81,11 +87,6 @@ fn render(answer: &WhyAnswer) -> String {
             name => name.to_owned(),
         };
         lines.push(format!("{verdict:<5} {name:<10} {prefix}{}", stage.message));
-    }
-    if !answer.events.is_empty() {
-        lines.extend([String::new(), "Recent events on this path:".into()]);
-        lines.extend(answer.events.iter().map(|event| format!("  {}", events::line(event, true))));
-        lines.push(String::new());
     }
     lines.push(conclusion(answer));
     lines.iter().map(|line| format!("{}\n", harmless(line, &[]))).collect()
@@ -150,14 +151,13 @@ mod tests {
             "events": [{"at_unix_ms": 1000, "subject": "endpoint", "name": "app/db", "action": "attached", "requested_by": "h2"}],
         });
         let expected = "\
+Recent events on this path:
+  1970-01-01T00:00:01.000Z endpoint app/db attached (requested on h2)
+
 ok    DNS        db is 10.0.0.4
 -     MTU        not checked: no tunnel
 FAIL  listener   a\\nok
 FAIL  connection refused
-
-Recent events on this path:
-  1970-01-01T00:00:01.000Z endpoint app/db attached (requested on h2)
-
 First.
 ";
         assert_eq!(render(&serde_json::from_value(answer).expect("an answer")), expected);

@@ -34,7 +34,7 @@ pub(crate) fn render(nodes: &[Node], reachability: &Shared<Reachability>, params
 fn row(node: &Node) -> Html {
     html! {
         tr id={ "host-" (node.id) } {
-            td { b { (node.name) } @if node.this { " " small { "this host" } } }
+            td { b { (node.name) } @if node.this { " " small { "connected host" } } }
             td { (badge(tone(node), &node.state)) }
             td { (node.role) }
             td { (lines(node.address.iter().flat_map(|all| all.split(", ")))) }

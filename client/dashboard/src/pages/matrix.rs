@@ -10,7 +10,8 @@ use super::widgets::{Tone, badge, gaps};
 
 type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
 
-/// Renders the matrix. Rows are chosen from `matching`, and columns from `all`.
+/// Renders the matrix, and lists the failing paths from and to the `matching` hosts. Those hosts and
+/// the sources of these paths get a row. Columns are chosen from `all`.
 pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachability) -> Html {
     let mut paths = Paths::new();
     for report in &reachability.reports {
@@ -18,15 +19,25 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
             report.peers.iter().map(|peer| ((report.node.as_str(), peer.node.as_str()), peer)),
         );
     }
-    let is_worker = all.iter().any(|node| node.this && node.role() == NodeRole::Worker);
-    let rows: BTreeSet<_> = matching
-        .iter()
-        .filter(|node| node.this || !is_worker)
-        .map(|node| node.name.as_str())
-        .collect();
-    let is_fault = |from, peer| rows.contains(from) && tone(peer) <= Tone::Warn;
+    let worker = all.iter().find(|node| node.this && node.role() == NodeRole::Worker);
+    let matches: BTreeSet<_> = matching.iter().map(|node| node.name.as_str()).collect();
+    // A host that is cut off sends no report, so only the paths to it show its fault.
+    let is_fault = |from, to, peer| {
+        (matches.contains(from) || matches.contains(to)) && tone(peer) <= Tone::Warn
+    };
     let mut faults: Vec<_> =
-        paths.iter().filter(|((from, _), peer)| is_fault(from, peer)).collect();
+        paths.iter().filter(|((from, to), peer)| is_fault(from, to, peer)).collect();
+    let reporters = matching.iter().filter(|node| node.this || worker.is_none());
+    let mut rows: BTreeSet<_> = reporters.map(|node| node.name.as_str()).collect();
+    let has_reported = |name: &&str| reachability.reports.iter().any(|report| report.node == *name);
+    let summary = if matching.is_empty() {
+        badge(Tone::Neutral, "No host matches the filter")
+    } else if rows.iter().all(has_reported) {
+        badge(Tone::Good, "No failing path is reported")
+    } else {
+        badge(Tone::Warn, "The paths of hosts without a report are unknown")
+    };
+    rows.extend(faults.iter().map(|((from, _), _)| *from));
     faults.sort_by_key(|(_, peer)| tone(peer));
     let mut scores = BTreeMap::<&str, usize>::new();
     for name in faults.iter().flat_map(|((from, to), _)| [*from, *to]) {
@@ -37,7 +48,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
     let is_dense = columns.len() > MAX_SPACIOUS;
     let has_short_names = columns.iter().all(|name| name.len() <= 4);
     html! {
-        @if is_worker { p.note { "This host is a worker, so it shows only its own row." } }
+        @if let Some(worker) = worker { p.note { (worker.name) " is a worker, so it shows only its own row." } }
         @if columns.len() < all.len() {
             p.note { "The matrix shows " (columns.len()) " of " (all.len()) " hosts, including those with the most faults." }
         }
@@ -54,7 +65,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
                 }
             }
             div.faults {
-                @if faults.is_empty() { (badge(Tone::Good, "No failing path is reported")) }
+                @if faults.is_empty() { (summary) }
                 @for ((from, to), peer) in faults.iter().take(MAX_LISTED) {
                     p { (badge(tone(peer), &format!("{from} → {to}"))) " " small { (describe(peer)) } }
                 }

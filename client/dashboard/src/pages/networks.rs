@@ -46,7 +46,7 @@ pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Html {
                 dt { "Subnets" } dd { (lines(&network.subnets)) }
                 dt { "Gateways" } dd { (lines(&network.gateways)) }
                 dt { "VNI" } dd { (network.vni) }
-                dt { "MTU on this host" } dd { @if let Some(mtu) = detail.mtu { (mtu) } }
+                dt { "MTU on the connected host" } dd { @if let Some(mtu) = detail.mtu { (mtu) } }
                 dt { "Options" } dd { (comma_separated(network.flags())) }
                 dt { "Labels" } dd { (labels(&network.labels)) }
             }

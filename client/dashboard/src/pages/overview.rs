@@ -31,7 +31,7 @@ pub(crate) fn render(
     let worst = all.iter().map(problems::tone).min().unwrap_or(Tone::Good);
     let errors = all.iter().filter(|problem| problems::tone(problem) == Tone::Bad).count();
     let problems = match all.len() {
-        0 if status.cluster_problems.is_none() => "none on this host".into(),
+        0 if status.cluster_problems.is_none() => "none on the connected host".into(),
         0 => "none reported".into(),
         _ => count(errors, "error"),
     };
@@ -102,7 +102,7 @@ fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Html {
             p.note { "The map shows " (shown) " of " (all) " flows: denied ones first, then the busiest. Filter, or select a box to focus on it." }
         }
         @if status.node.as_ref().is_some_and(|node| node.role() == NodeRole::Worker) {
-            p.note { "This host is a worker, so it sees only the flows of its own endpoints." }
+            p.note { "The connected host is a worker, so it sees only the flows of its own endpoints." }
         }
         @if let Ok(history) = traffic.history {
             (gaps(&history.unreachable, &history.not_asked))

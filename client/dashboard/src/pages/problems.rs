@@ -31,7 +31,7 @@ pub(crate) fn render(status: &Status, params: &Params) -> Html {
                     p.note { (others.omitted) " more are left out. Run " code { "overlayd status --local" } " on the hosts that have many." }
                 }
             } @else {
-                p.note { "This host is a worker. Only a manager shows the problems that other hosts report." }
+                p.note { "The connected host is a worker. Only a manager shows the problems that other hosts report." }
             }
             (paged(&shown, params, |page| html! {
                 @for same_code in page.chunk_by(|a, b| a.problem.code == b.problem.code) {

@@ -64,7 +64,7 @@ pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &P
                 a.push href=(Params::named(&service.name).link("./")) { "Show on the map" }
             }
             @if let Some(detail) = &service.detail { p.note { (detail) } }
-            @for port in &detail.not_held { p.note { "Port " (port.port) " is not bound on this host: " (port.reason) } }
+            @for port in &detail.not_held { p.note { "Port " (port.port) " is not bound on the connected host: " (port.reason) } }
             dl {
                 @if let Some(deployment) = deployment {
                     dt { "Replicas" } dd { (deployments::progress(service)) }

@@ -49,7 +49,7 @@ pub(crate) fn render(flow: &FlowEdge, probe: &Probe, answer: &WhyAnswer) -> Html
                 summary { "Recent events on this path (" (answer.events.len()) ")" }
                 @for event in &answer.events {
                     p {
-                        small { (ago(event.at_unix_ms)) } " " (event.subject) " " (event.name) " " (event.action)
+                        small { (ago(event.at_unix_ms)) } " " (event.subject) " " (event.display_name()) " " (event.action)
                         @if let Some(detail) = &event.detail { ": " (detail) }
                     }
                 }

@@ -4,6 +4,7 @@ mod access;
 mod data;
 mod database_guide;
 mod dead_host;
+mod diagnostics;
 mod files;
 mod from_swarm;
 mod hints;
@@ -66,6 +67,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         data::scenarios,
         database_guide::scenarios,
         dead_host::scenarios,
+        diagnostics::scenarios,
         from_swarm::scenarios,
         hints::scenarios,
         images::scenarios,

@@ -1,27 +1,35 @@
-//! Judges a service's backends, and the policies between the client and the servers.
+//! Selects and judges a service's backends.
 
 use api::types::{Backend, BackendHealth};
 use desired::Unreachable;
-use desired::rules::{Rules, Verdict};
-use gossip::service::{Exposed, Service};
-use gossip::{Endpoint, Network};
+use gossip::service::Service;
+use gossip::{Endpoint, EndpointId, Network};
 use requests::names;
-use requests::policies::{describe_denial, describe_rule};
 
 use super::{Path, Planner};
 use crate::diagnostics::why::facts::Direction;
 use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
 
+/// Which backends a connection may go to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// Those that the load balancer of the path's origin selects.
+    Balanced,
+    /// Those on the origin, as for a port in host mode.
+    OnOrigin,
+    /// All but this one, unless it is alone. Replicas reach each other by address, ready or not.
+    PeersOf(EndpointId),
+}
+
 impl Planner<'_> {
-    /// Selects the backends that get connections from the path's origin. With `host_mode`, only
-    /// backends on the origin are selected.
+    /// Selects the backends that get connections from the path's origin.
     pub(super) fn backends(
         &self,
         path: &mut Path,
         network: &Network,
         service: &Service,
         ipv4: bool,
-        host_mode: bool,
+        choice: Choice,
     ) {
         let state = self.state;
         let origin = path.origin;
@@ -33,9 +41,15 @@ impl Planner<'_> {
         let mut rows = rows.unwrap_or_default();
         rows.retain(|row| {
             endpoint(row).is_none_or(|endpoint| {
-                endpoint.body.network == network.id && (!host_mode || endpoint.node == origin)
+                endpoint.body.network == network.id
+                    && (choice != Choice::OnOrigin || endpoint.node == origin)
             })
         });
+        for row in &mut rows {
+            if let Some(endpoint) = endpoint(row) {
+                row.name = names::display_name(endpoint, state);
+            }
+        }
         let any_ready = rows.iter().any(|row| row.ready);
         let selected = rows.iter().filter(|row| row.ready || !any_ready);
         let mut selected: Vec<&Endpoint> = selected.filter_map(endpoint).collect();
@@ -49,7 +63,14 @@ impl Planner<'_> {
         if selected.iter().any(is_same_site) {
             selected.retain(is_same_site);
         }
-        path.set_servers(&selected, ipv4);
+        if let Choice::PeersOf(client) = choice {
+            let mut peers: Vec<_> = rows.iter().filter_map(endpoint).collect();
+            peers.retain(|peer| peer.body.id != client);
+            if !peers.is_empty() {
+                selected = peers;
+            }
+        }
+        path.set_servers(state, &selected, ipv4);
         let is_external = service.external().next().is_some();
         if is_external && selected.is_empty() && !path.is_published {
             path.forwarder = Some((origin, Direction::Outbound));
@@ -63,40 +84,6 @@ impl Planner<'_> {
         }
         let finding = health(&service.name(), &network.settings.name, &rows);
         if rows.is_empty() { path.stop(finding) } else { path.findings.push(finding) }
-    }
-
-    /// Judges the policy stage. Returns `None` if the path does not end at an endpoint.
-    pub(super) fn policy(
-        &self,
-        path: &Path,
-        network: &Network,
-        from: &Endpoint,
-    ) -> Option<Finding> {
-        let rules = Rules::for_network(self.state, network);
-        let port =
-            path.port.map(|port| Exposed { first: port, last: port, protocol: path.protocol });
-        let client = names::own_name(from);
-        Finding::worst(path.servers.iter().map(|server| {
-            let rules = rules.as_ref().filter(|_| server.id != from.body.id);
-            match rules.map_or(Verdict::Open, |rules| rules.verdict(from.body.id, server.id, port)) {
-                Verdict::Open => Stage::Policy.ok("no policy restricts it"),
-                Verdict::Allowed(rule) => {
-                    Stage::Policy.ok(format!("allowed by {}", describe_rule(self.state, rule)))
-                }
-                Verdict::Refused => {
-                    let about = rules.into_iter().flat_map(|rules| rules.about(server.id));
-                    let about = untrusted(&describe_denial(self.state, about));
-                    let service = path.service.and_then(|id| self.state.services.get(&id));
-                    let to = service.map_or(&server.name, |service| &service.body.spec.name);
-                    let port = port.map_or_else(String::new, |port| format!(":{port}"));
-                    let network = &network.settings.name;
-                    Stage::Policy.fail(
-                        format!("{client} may not reach {}{port}: {about}", server.name),
-                        format!("To allow it, run overlayd policy allow --network {network} {client} {to}{port}"),
-                    )
-                }
-            }
-        }))
     }
 }
 

@@ -8,10 +8,11 @@ use desired::allow_to::AllowLists;
 use desired::names_of;
 use desired::services::is_hostname;
 use gossip::service::Service;
-use gossip::{ClusterState, Network, Tag};
+use gossip::{ClusterState, Endpoint, Network, Tag};
 use requests::names;
 use requests::policies::border;
 
+use super::place;
 use crate::diagnostics::why::client::Client;
 use crate::diagnostics::why::facts::{
     DnsFacts, DnsReply, Fact, MAX_ADDRESSES, Resolution, SourceFacts,
@@ -39,6 +40,40 @@ struct Holder<'a> {
     description: String,
 }
 
+/// Whether the destination is a DNS name, and neither an address nor a replica's name.
+pub(in crate::diagnostics::why) fn needs_lookup(state: &ClusterState, to: &str) -> bool {
+    to.parse::<IpAddr>().is_err() && replicas(state, to).is_empty()
+}
+
+/// The endpoints that the destination means on any network, according to the records.
+pub(in crate::diagnostics::why) fn endpoints_at<'a>(
+    state: &'a ClusterState,
+    to: &str,
+) -> Vec<&'a Endpoint> {
+    let mut found = replicas(state, to);
+    for network in state.networks.values() {
+        let addresses = match holder(state, network, to) {
+            Some(Holder { service: Some(service), .. }) => {
+                let backends = state.backends_of(service).into_iter();
+                found.extend(backends.map(|backend| backend.endpoint));
+                continue;
+            }
+            Some(holder) => holder.addresses,
+            None => Vec::from_iter(to.parse::<IpAddr>()),
+        };
+        for address in addresses {
+            found.extend(state.endpoints.with(Tag::Address(network.id, address)));
+        }
+    }
+    found
+}
+
+/// The endpoints that `stack ps` calls `name`, unless that is a DNS name of something else.
+fn replicas<'a>(state: &'a ClusterState, name: &str) -> Vec<&'a Endpoint> {
+    let is_dns_name = state.networks.values().any(|network| holder(state, network, name).is_some());
+    if is_dns_name { Vec::new() } else { names::replicas_named(state, name) }
+}
+
 pub(super) fn resolve<'a>(
     state: &'a ClusterState,
     client: &Client<'_>,
@@ -49,6 +84,15 @@ pub(super) fn resolve<'a>(
     if let Ok(address) = name.parse::<IpAddr>() {
         let addresses = vec![address.to_canonical()];
         return Destination { addresses, is_resolved: true, ..Destination::default() };
+    }
+    let replicas = replicas(state, name);
+    let networks = replicas.iter().map(|replica| replica.body.network);
+    if let Some(network) = networks.min_by_key(|network| client.on(*network).is_none()) {
+        let on_network = replicas.iter().filter(|replica| replica.body.network == network);
+        let addresses: Vec<_> = on_network.flat_map(|replica| replica.body.addresses()).collect();
+        let shown = some_of(&Vec::from_iter(addresses.iter().map(ToString::to_string)));
+        let finding = Some(Stage::Dns.ok(format!("not needed, the replica {name} has {shown}")));
+        return Destination { addresses, is_resolved: true, service: None, finding };
     }
     let holders = state.networks.values().filter_map(|network| holder(state, network, name));
     let (visible, hidden): (Vec<_>, Vec<_>) =
@@ -65,7 +109,13 @@ pub(super) fn resolve<'a>(
     let explains = |holder: &&Holder<'_>| {
         answer.is_empty() || answer.iter().any(|address| holder.addresses.contains(address))
     };
-    let holder = visible.iter().find(explains);
+    // Inside a backend, the name of its service resolves to that backend.
+    let is_own_service = |holder: &&Holder<'_>| {
+        holder.service.zip(client.on(holder.network.id)).is_some_and(|(service, own)| {
+            service.matches(own) && own.body.addresses().any(|address| answer.contains(&address))
+        })
+    };
+    let holder = visible.iter().find(explains).or_else(|| visible.iter().find(is_own_service));
     let finding = match facts {
         None => Stage::Dns.not_checked(
             source
@@ -86,13 +136,13 @@ pub(super) fn resolve<'a>(
             ),
             (None, Some(holder)) => {
                 let network = &holder.network.settings.name;
-                let own = client.network_names(state);
+                let own = client.network_names();
                 Stage::Dns.fail(
                     format!(
                         "{name} is on network {network}, but {} is only on {own}",
                         client.name()
                     ),
-                    format!("Attach {} to network {network}.", client.name()),
+                    format!("{}.", client.attach_advice(&format!("network {network}"))),
                 )
             }
             (None, None) => unresolved(state, client, name, reply, upstreams, events),
@@ -207,7 +257,7 @@ fn holder<'a>(state: &'a ClusterState, network: &'a Network, name: &str) -> Opti
     let endpoints: Vec<_> = state.endpoints.with(Tag::Name(network.id, name)).collect();
     let description = match endpoints.as_slice() {
         [] => return None,
-        [endpoint] => format!("endpoint {}", names::place(endpoint, state)),
+        [endpoint] => format!("endpoint {}", place(endpoint, state)),
         several => format!("{} endpoints", several.len()),
     };
     let addresses = endpoints.iter().flat_map(|endpoint| endpoint.body.addresses()).collect();
@@ -238,7 +288,7 @@ fn unresolved(
     upstreams: &[(SocketAddr, DnsReply)],
     events: &[Event],
 ) -> Finding {
-    let unknown = format!("nothing on {} is named {name}", client.network_names(state));
+    let unknown = format!("nothing on {} is named {name}", client.network_names());
     let networks =
         client.endpoints.iter().filter_map(|endpoint| state.networks.get(&endpoint.body.network));
     let networks: Vec<&Network> = networks.collect();
@@ -249,8 +299,8 @@ fn unresolved(
         return Stage::Dns.fail(
             format!("{unknown}, and internal networks resolve no external names"),
             format!(
-                "Check the name, or attach {} to a network that is not internal.",
-                client.name()
+                "{}, unless the name is wrong.",
+                client.attach_advice("a network that is not internal")
             ),
         );
     }

@@ -6,12 +6,13 @@
 use std::net::IpAddr;
 
 use api::types::Protocol;
-use desired::allow_to::AllowLists;
+use desired::allow_to::{AllowLists, Restriction};
 use desired::local::Places;
 use desired::ports::NodePort;
 use desired::sources::SourceLists;
 use gossip::NodeId;
 use gossip::service::{Destination, Exposed, External, HostPattern};
+use requests::names::display_name;
 use requests::policies::border;
 
 use super::{Path, Planner};
@@ -50,10 +51,9 @@ impl Planner<'_> {
                 format!("On {}, run overlayd status.", state.node_name(path.prober)),
             ));
         }
-        let Some(restriction) = AllowLists::new(state).restriction(&client.endpoints) else {
-            return;
-        };
-        path.is_restricted = true;
+        let all_lists = AllowLists::new(state);
+        let restriction = all_lists.restriction(&client.endpoints);
+        path.is_restricted = restriction.is_some();
         let (Some(address), Some(network)) = (path.address, path.network) else { return };
         let service = path.service.and_then(|id| state.services.get(&id));
         let (name, server) = match service.filter(|_| !path.is_published) {
@@ -62,22 +62,17 @@ impl Planner<'_> {
         };
         // Only an entry without ports allows ping, and only it matches port 0.
         let port = Some(path.port.map_or((Protocol::Tcp, 0), |port| (path.protocol, port)));
-        if let Some((by, entry)) =
-            border::allowing(state, &restriction, name.as_deref(), server, port)
-        {
-            let list = border::allow_to(state, [&by]);
-            return path.findings.push(Stage::Policy.ok(format!("{entry} is in {list}")));
-        }
         let entry = Destination {
-            host: name.map_or(HostPattern::Range(address.into()), HostPattern::Name),
+            host: name.clone().map_or(HostPattern::Range(address.into()), HostPattern::Name),
             ports: path.port.map(|port| Exposed {
                 first: port,
                 last: port,
                 protocol: path.protocol,
             }),
         };
-        let unlisted =
-            format!("{entry} is not in {}", border::allow_to(state, restriction.lists.keys()));
+        let describe = |restriction: &Restriction<'_>| {
+            format!("{entry} is not in {}", border::allow_to(state, restriction.lists.keys()))
+        };
         let mut hint = format!("Add {entry} to allow_to.");
         if path.port.is_none() {
             hint += " Ping needs an entry without a port, so name a port to test one.";
@@ -88,6 +83,28 @@ impl Planner<'_> {
         // The sandbox itself may forward a port that is published through one of its networks.
         let may_stay_inside =
             path.is_published && path.interface.is_none() && client.on(network).is_some();
+        // The probe says nothing about a replica that has other lists.
+        for replica in client.others() {
+            let Some(other) = all_lists.restriction(&replica) else { continue };
+            let is_same = |own: &Restriction<'_>| own.lists.keys().eq(other.lists.keys());
+            if !restriction.as_ref().is_some_and(is_same)
+                && border::allowing(state, &other, name.as_deref(), server, port).is_none()
+            {
+                let may_pass =
+                    may_stay_inside || name.is_none() && border::has_name_for(&other, port);
+                let message =
+                    format!("for {}, {}", display_name(replica[0], state), describe(&other));
+                path.findings.push(Stage::Policy.fail(message, &hint).unless(may_pass));
+            }
+        }
+        let Some(restriction) = restriction else { return };
+        if let Some((by, entry)) =
+            border::allowing(state, &restriction, name.as_deref(), server, port)
+        {
+            let list = border::allow_to(state, [&by]);
+            return path.findings.push(Stage::Policy.ok(format!("{entry} is in {list}")));
+        }
+        let unlisted = describe(&restriction);
         let is_certain =
             !may_stay_inside && server.is_some() && !border::has_name_for(&restriction, port);
         let if_denied = Stage::Policy.fail(&unlisted, &hint);

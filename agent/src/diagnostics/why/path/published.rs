@@ -10,7 +10,7 @@ use gossip::NodeId;
 use gossip::service::{PublishMode, PublishedPort};
 use requests::names;
 
-use super::{ListCheck, Path, Planner};
+use super::{Choice, ListCheck, Path, Planner};
 use crate::diagnostics::why::facts::{Direction, Table};
 use crate::diagnostics::why::finding::Stage;
 
@@ -114,14 +114,15 @@ impl<'a> Planner<'a> {
         let owner = match found.publisher {
             Publisher::Service(id) => {
                 let service = &state.services[&id];
-                let mode = found.port.mode;
+                let is_host_mode = found.port.mode == PublishMode::Host;
+                let choice = if is_host_mode { Choice::OnOrigin } else { Choice::Balanced };
                 path.service = Some(id);
-                self.backends(path, found.network, service, ipv4, mode == PublishMode::Host);
+                self.backends(path, found.network, service, ipv4, choice);
                 format!("service {}", service.name())
             }
             Publisher::Endpoint(id) => {
-                path.set_servers(&[&state.endpoints[&id]], ipv4);
-                format!("endpoint {}", names::own_name(&state.endpoints[&id]))
+                path.set_servers(state, &[&state.endpoints[&id]], ipv4);
+                format!("endpoint {}", names::display_name(&state.endpoints[&id], state))
             }
         };
         path.findings
