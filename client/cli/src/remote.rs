@@ -108,6 +108,14 @@ impl Selection {
     }
 }
 
+/// Under `-H`, replaces "this host" and "this node" in `text` with the host that it names.
+pub(crate) fn name_host(client: &Client, text: &str) -> String {
+    match Manager::for_client(client) {
+        Some(manager) => api::text::with_host_name(text, &manager.url().host),
+        None => text.to_owned(),
+    }
+}
+
 fn raw_value<'a>(matches: &'a ArgMatches, id: &str) -> Option<&'a OsStr> {
     matches.try_get_raw(id).ok()??.next_back()
 }

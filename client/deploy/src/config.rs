@@ -49,7 +49,7 @@ pub(crate) async fn read(
     messages: Output<'_>,
 ) -> Result<Value, Failure> {
     let compose = Compose::find(shell, stdin.unwrap_or_default()).await?;
-    if let Some(notice) = compose.program.upgrade_notice("this host") {
+    if let Some(notice) = compose.program.upgrade_notice("this machine") {
         messages.notice(&notice);
     }
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
@@ -131,7 +131,7 @@ struct Compose<'a> {
 
 impl<'a> Compose<'a> {
     async fn find(shell: &'a Shell, input: &'a str) -> Result<Self, Failure> {
-        Ok(Self { shell, program: ComposeProgram::find(shell, "this host").await?, input })
+        Ok(Self { shell, program: ComposeProgram::find(shell, "this machine").await?, input })
     }
 
     /// Starts Compose. It is killed when the returned writer is dropped, or this process dies.
@@ -156,7 +156,7 @@ impl<'a> Compose<'a> {
     async fn run(&self, task: ComposeTask, arguments: &[&str]) -> io::Result<String> {
         let (process, _input) = self.start(task, arguments).await?;
         let output = within(CONFIG_TIMEOUT, process.finish(tokio::io::empty()));
-        waiting_for(|| "docker compose config on this host".into(), output).await
+        waiting_for(|| "docker compose config on this machine".into(), output).await
     }
 }
 

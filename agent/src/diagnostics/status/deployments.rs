@@ -28,9 +28,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let advice = Advice::new(state, project);
         let mut hint = advice.repair();
         if nodes.iter().any(|node| data.contains_key(node) && unreachable.nodes.contains(node)) {
-            hint = format!(
-                "bring back the host that has its data; then, if needed, {hint}; a mount in x-overlayd.shared or x-overlayd.disposable does not tie a service to a host"
-            );
+            hint = format!("bring back the host that has its data; then, if needed, {hint}");
         } else if let Some(failover) = &deployment.failover {
             let delay = millis(failover.delay_ms);
             hint = if failover.updating {
@@ -101,7 +99,7 @@ mod tests {
         let failover = |updating| Some(gossip::Failover { updating, ..Default::default() });
         for (failover, data, expected) in [
             (None, None, "which services can have standbys"),
-            (None, Some((far, "/data".into())), "x-overlayd.shared"),
+            (None, Some((far, "/data".into())), "bring back the host that has its data"),
             (failover(false), None, "idle standbys start"),
             (failover(true), None, "an update is unfinished"),
         ] {

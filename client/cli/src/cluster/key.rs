@@ -19,6 +19,6 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     client.rotate_key().await?;
-    io.answer("Rotated this node's WireGuard key.\n")?;
+    io.answer(&crate::remote::name_host(client, "Rotated this node's WireGuard key.\n"))?;
     Ok(0)
 }

@@ -55,13 +55,14 @@ pub(super) fn render(status: &Status) -> String {
         .is_some_and(|others| status.members.alive > 1 || !others.problems.is_empty());
     let causes: Vec<_> = (0..all.len()).filter(|index| roots[*index] == *index).collect();
     let lines = abridge(status, &all, &causes, |cause| {
-        let mut lines = entry(&all[cause], shows_hosts);
+        let mut lines = entry(status, &all[cause], shows_hosts);
         let effects: Vec<_> =
             (0..all.len()).filter(|index| roots[*index] == cause && *index != cause).collect();
         if !effects.is_empty() {
             lines.push("    likely effects:".into());
         }
-        let nested = abridge(status, &all, &effects, |index| entry(&all[index], shows_hosts));
+        let nested =
+            abridge(status, &all, &effects, |index| entry(status, &all[index], shows_hosts));
         lines.extend(nested.iter().map(|line| format!("    {line}")));
         lines
     });
@@ -114,7 +115,7 @@ fn is_own(status: &Status, shared: &SharedProblem) -> bool {
 }
 
 /// Formats one problem.
-fn entry(shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
+fn entry(status: &Status, shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
     let SharedProblem { problem, nodes } = shared;
     let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
     if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
@@ -124,6 +125,10 @@ fn entry(shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
         lines.push(format!("    reported by: {}", some_of(nodes)));
     }
     lines.extend(problem.hint.iter().map(|hint| format!("    try: {hint}")));
+    if !is_own(status, shared) {
+        let reporter = if let [node] = &nodes[..] { node } else { "the reporting host" };
+        lines.iter_mut().for_each(|line| *line = api::text::with_host_name(line, reporter));
+    }
     lines
 }
 

@@ -8,6 +8,7 @@ use api::types::{
 };
 
 use super::problems::{self, Threshold};
+use crate::remote::name_host;
 use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
 
 /// Arguments of `overlayd status`.
@@ -31,13 +32,13 @@ pub(crate) async fn status(
 ) -> anyhow::Result<u8> {
     let status =
         if args.local { client.status().await? } else { cluster_status(client, io).await? };
-    let printed = args.format.print(&status, render, io);
+    let printed = args.format.print(&status, |status| name_host(client, &render(status)), io);
     // Evaluate the check before returning a print error. A closed pipe counts as success, and must
     // not hide a failed check.
     if let Some(reason) =
         args.check.and_then(|threshold| problems::failed_check(&status, threshold))
     {
-        anyhow::bail!("check failed: {reason}");
+        anyhow::bail!("check failed: {}", name_host(client, &reason));
     }
     printed
 }
@@ -47,9 +48,9 @@ async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Stat
     let status = client.cluster_status().await?;
     let members = &status.members;
     if status.cluster_problems.is_none() && members.alive + members.suspect + members.down > 1 {
-        io.explain(
-            "Only the problems that this host sees are shown; run this on a manager to see all.\n",
-        )?;
+        let note =
+            "Only the problems that this host sees are shown; run this on a manager to see all.\n";
+        io.explain(&name_host(client, note))?;
     }
     Ok(status)
 }

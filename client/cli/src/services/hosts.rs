@@ -66,9 +66,12 @@ pub(crate) async fn manager_status(client: &Client, command: &str) -> Result<Sta
     if status.node.as_ref().is_some_and(|node| !node.is_manager()) {
         let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
         let hint = match command {
-            "up" => "run it on a manager; `overlayd rollout` replaces containers on this host only",
+            "up" => {
+                "run it on a manager; `overlayd rollout` replaces containers on its own host only"
+            }
             _ => "run it on a manager",
         };
+        let message = crate::remote::name_host(client, &message);
         return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(hint));
     }
     Ok(status)

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::client::{Client, ClientError, Remote};
 use api::error::{Failure, escape_untrusted};
+use api::text::with_host_name;
 use codes::ErrorCode;
 use data_encoding::HEXLOWER;
 use futures_util::future::BoxFuture;
@@ -83,7 +84,16 @@ impl Remote for ApiTunnel {
             {
                 return cause;
             }
-            error
+            match error {
+                ClientError::Refused(mut failure) => {
+                    let texts = failure.causes.iter_mut().chain(&mut failure.hint);
+                    for text in texts.chain([&mut failure.message]) {
+                        *text = with_host_name(text, &self.manager.url().host);
+                    }
+                    ClientError::Refused(failure)
+                }
+                error => error,
+            }
         })
     }
 }

@@ -254,9 +254,10 @@ impl fmt::Display for Mount {
     }
 }
 
-/// The remedy for a mount that ties a service to its host.
-pub(crate) const PORTABLE_HINT: &str = "list a mount's container path under `x-overlayd.shared` if \
-    every host has the same data there, or under `x-overlayd.disposable` if the data may be lost";
+/// Points to `shared` and `disposable` without advising them. Any mount may hold a database, whose
+/// data either key would lose or corrupt.
+pub(crate) const PORTABLE_HINT: &str = "for a mount with only code, a cache or uploads, but never \
+    a database, see docs/reference/x-overlayd.md";
 /// The remedy for a [`Service::single_writer_mount`].
 pub(crate) const START_FIRST_HINT: &str =
     "set `deploy.update_config.order: start-first` if two copies may write at the same time";

@@ -207,7 +207,33 @@ pub(crate) struct Node {
     pub(crate) labels: BTreeMap<String, String>,
     /// What the host has, or `None` if it is down.
     pub(crate) inventory: Option<Inventory>,
+    /// Why it has no inventory, if it has none.
+    pub(crate) absence: Absence,
     pub(crate) capacity: Capacity,
+}
+
+/// Why a command leaves a node out. Plans treat all causes as down, but messages must not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Absence {
+    #[default]
+    Down,
+    /// Its containers run, but its agent does not respond.
+    AgentLost,
+    /// It has `--skip-host`, or is not needed.
+    Skipped,
+    /// The login or a check has failed.
+    Unusable,
+}
+
+impl std::fmt::Display for Absence {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::Down => "down",
+            Self::AgentLost => "up without its agent",
+            Self::Skipped => "skipped",
+            Self::Unusable => "unusable",
+        })
+    }
 }
 
 impl Node {
@@ -319,6 +345,17 @@ impl World {
 
     pub(crate) fn is_down(&self, node: &str) -> bool {
         self.nodes.get(node).is_some_and(|node| node.inventory.is_none())
+    }
+
+    /// Why a node [is down](Self::is_down).
+    pub(crate) fn absence(&self, node: &str) -> Absence {
+        self.nodes.get(node).map(|node| node.absence).unwrap_or_default()
+    }
+
+    /// The same for several nodes, as in `down or skipped`.
+    pub(crate) fn absences(&self, nodes: &[impl AsRef<str>]) -> String {
+        let all = nodes.iter().map(|node| self.absence(node.as_ref()).to_string());
+        Vec::from_iter(BTreeSet::from_iter(all)).join(" or ")
     }
 
     /// The containers on the reachable nodes, including the standbys.

@@ -15,7 +15,8 @@ use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
 use super::{data, eligibility, slots};
 use crate::model::{
-    Container, DataMove, Kind, MoveOptions, Project, Scope, ServiceName, Source, World, rank_key,
+    Container, DataMove, Kind, MoveOptions, PORTABLE_HINT, Project, Scope, ServiceName, Source,
+    World, rank_key,
 };
 use crate::render::mount_label::MountLabel;
 
@@ -150,8 +151,9 @@ pub(crate) fn plan(
             "choose another node".into()
         };
         return Err(Failure::new(format!(
-            "cannot move {}, because {node} is down",
-            options.subject
+            "cannot move {}, because {node} is {}",
+            options.subject,
+            world.absence(node)
         ))
         .hint(format!("bring it back, or {alternative}")));
     }
@@ -308,7 +310,7 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
     if !anonymous.is_empty() && here.len() > 1 {
         return Err(failure
             .because_of("several of its replicas have anonymous volumes there")
-            .hint("list their paths under `x-overlayd.disposable` if the data may be lost"));
+            .hint(format!("copy their data into named volumes first; {PORTABLE_HINT}")));
     }
     for (target, name) in anonymous {
         add_copy(planned, of, name.clone())?;
@@ -413,6 +415,6 @@ pub(crate) fn follow_pending(world: &mut World) {
 }
 
 /// The remedy for data that a move does not copy.
-pub(crate) const ADOPT_HINT: &str = "if all hosts see the same storage, list the mount under \
-    `x-overlayd.shared` instead; otherwise stop the containers with `docker update --restart no` \
-    and `docker stop`, copy the data yourself, and run this command with --adopt";
+pub(crate) const ADOPT_HINT: &str = "stop the containers with `docker update --restart no` and \
+    `docker stop`, copy the data yourself unless both hosts see the same storage, and run this \
+    command with --adopt";

@@ -316,7 +316,10 @@ fn candidates<'a>(
         let is_unplaced = |own: &&Deployment| own.data.is_empty() && own.nodes.is_empty();
         if holders.is_empty() {
             if let Some(down) = nodes.iter().find(|node| world.is_down(node)) {
-                return Err(failure.because_of(format!("{mount} may be on {down}, which is down")));
+                return Err(failure.because_of(format!(
+                    "{mount} may be on {down}, which is {}",
+                    world.absence(down)
+                )));
             }
         } else if nodes.len() > 1 && records.iter().all(is_unplaced) {
             let message = format!("cannot tell which data {} needs", service.key);

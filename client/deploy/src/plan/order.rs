@@ -23,9 +23,7 @@ pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -
     if let Some(target) = steps.iter().find_map(|step| handed_over(service, step))
         && service.deploy.update.start_first == Some(true)
     {
-        return Some(format!(
-            "its replacement takes over the volume at {target}, which is not `disposable`"
-        ));
+        return Some(format!("its replacement takes over the volume at {target}"));
     }
     let written = service.mounts.iter().find(|mount| mount.writable).map(|mount| &mount.source);
     let reason = match (service.deploy.update.start_first, written) {

@@ -173,9 +173,12 @@ fn check_data_is_reachable<'a>(
     };
     let new = services.iter().find(|of| of.is_selected && of.replicas() > 0 && starts_empty(of));
     let (Some(node), Some(new)) = (down, new.map(|of| of.key)) else { return Ok(()) };
-    Err(Failure::new(format!("{new} may need the data of {name} on {node}, which is down"))
-        .because_of(format!("the Compose files no longer define {name}, and {new} has no data yet"))
-        .hint(format!("bring {node} back; or, if they are unrelated, define {name} again for now")))
+    Err(Failure::new(format!(
+        "{new} may need the data of {name} on {node}, which is {}",
+        world.absence(node)
+    ))
+    .because_of(format!("the Compose files no longer define {name}, and {new} has no data yet"))
+    .hint(format!("bring {node} back; or, if they are unrelated, define {name} again for now")))
 }
 
 /// Reports the orphan's containers on nodes that are down. An agent stops only those that are
@@ -191,7 +194,8 @@ fn report_unreachable(world: &World, name: &str, plan: &mut Plan) {
         None => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
     };
     for node in world.nodes.keys().filter(|node| world.is_down(node) && has_containers(node)) {
-        let text = format!("{name}: {node} is down; run this command again when it is back");
+        let absence = world.absence(node);
+        let text = format!("{name}: {node} is {absence}; run this command again when it is back");
         if record.is_none_or(|record| record.data.contains_key(node)) {
             plan.blocked.push(text);
         } else {

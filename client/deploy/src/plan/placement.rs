@@ -289,7 +289,9 @@ impl<'a, 's> Placer<'a, 's> {
             if of.service.deploy.global {
                 report_down_node(of, node, outdated.contains(node), plan);
             } else {
-                plan.blocked.extend(self.tie(of, node).map(|tie| tie.explain(key, node)));
+                plan.blocked.extend(
+                    self.tie(of, node).map(|tie| tie.explain(key, node, of.world.absence(node))),
+                );
             }
         }
     }
@@ -463,8 +465,11 @@ impl<'a, 's> Placer<'a, 's> {
                 self.add(of, node);
             }
         }
+        let absence = of.world.absences(&down);
         let down = some_of(&down);
-        Ok(Some(format!("{what} while {down} is down; bring it back, or change the placement")))
+        Ok(Some(format!(
+            "{what} while {down} is {absence}; bring it back, or change the placement"
+        )))
     }
 
     /// Whether the containers on a down node may run again when it returns. With exclusive slots,
@@ -513,8 +518,9 @@ impl<'a, 's> Placer<'a, 's> {
 
 /// Reports a down node of a global service. If it `lacks_version`, a deployment is incomplete.
 fn report_down_node(of: &Observed<'_>, node: &str, lacks_version: bool, plan: &mut Plan) {
+    let absence = of.world.absence(node);
     let mut text =
-        format!("{}: {node} is down; run `{}` when it is back", of.key, of.service.command());
+        format!("{}: {node} is {absence}; run `{}` when it is back", of.key, of.service.command());
     if of.world.is_outdated_list_missing && of.recorded(node) > 0 && !outdated::only_moves(of) {
         text += " (below protocol level 7, its version is unknown)";
     }

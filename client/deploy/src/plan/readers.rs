@@ -8,7 +8,7 @@ use api::text::some_of;
 use super::data;
 use super::observed::Observed;
 use super::replica_slots::Assignments;
-use crate::model::{Mount, Service, Source};
+use crate::model::{Mount, PORTABLE_HINT, Service, Source};
 
 /// Checks the placement of all services. A saved release cannot be corrected, so it passes.
 pub(super) fn check(
@@ -60,8 +60,7 @@ fn check_mount(
         .because_of("each host has its own copy of a volume, so that one is empty or outdated")
         .hint(format!(
             "place {key} on {written}; if it has run on {node}, first remove its containers and \
-             the volume there. If every host has the same data, list its paths under \
-             `x-overlayd.shared`, and declare a volume without `driver_opts` as `external`"
+             the volume there; {PORTABLE_HINT}"
         )))
 }
 

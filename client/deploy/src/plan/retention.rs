@@ -93,10 +93,10 @@ pub(super) fn keep<'a>(
     {
         return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
             .because_of(format!("both {} and {} have a copy", kept.node, rival.node))
-            .hint(
-                format!("choose with the constraint `node.hostname == NODE`, or raise `deploy.replicas`; or \
-                 {PORTABLE_HINT}")
-            ));
+            .hint(format!(
+                "choose with the constraint `node.hostname == NODE`, or raise `deploy.replicas`; \
+                 {PORTABLE_HINT}"
+            )));
     }
     Ok(ranked.into_iter().map(|(_, _, replica)| replica).collect())
 }

@@ -99,9 +99,7 @@ fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failur
     if nodes.len() > 1 && of.is_selected {
         return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
             .because_of(format!("{} each have a volume of slot {slot}", some_of(&nodes)))
-            .hint(format!(
-                "remove the outdated copies with `docker volume rm`; or {PORTABLE_HINT}"
-            )));
+            .hint(format!("remove the outdated copies with `docker volume rm`; {PORTABLE_HINT}")));
     }
     // Swarm needs a path on every host that may get the slot, so several of them show nothing.
     let with_paths = of.nodes_with_paths(slot);

@@ -48,7 +48,7 @@ fn lines(plan: &ServicePlan, drained: &[String], file_changes: Vec<String>) -> V
     }
     lines.extend(plan.steps.iter().filter_map(step));
     for node in plan.after.replaced.difference(&plan.during.replaced) {
-        lines.push(format!("give up the containers on {node}, which is down"));
+        lines.push(format!("give up the containers on {node}, which is left out"));
     }
     lines.extend(plan.pin.iter().map(|node| format!("move the pin to {node}")));
     lines.extend(

@@ -27,7 +27,7 @@ fn check_predecessors(project: &Project, observed: &Observed<'_>) -> Result<(), 
         let mut hosts = record.nodes.keys().chain(&record.replaced);
         if may_be_same && let Some(node) = hosts.find(|node| world.is_down(node)) {
             return Err(Failure::new(format!("{key} could be a second writer to {mount}"))
-                .because_of(format!("the mount is `shared`, and {name} may still run on {node}, which is down"))
+                .because_of(format!("the mount is `shared`, and {name} may still run on {node}, which is {}", world.absence(node)))
                 .hint(format!("bring {node} back, or power it off and run `overlayd node rm {node}`, or {START_FIRST_HINT}")));
         }
     }

@@ -229,7 +229,7 @@ fn check_shared_sources(service: &Service) -> Result<(), Failure> {
             Source::Volume(_) | Source::Absolute(_) => continue,
             Source::Anonymous => (
                 "each container has its own anonymous volume",
-                "mount shared storage there, or list the path as `disposable` if its data may be lost",
+                "remove the path from the list, or mount storage there that every host has",
             ),
             Source::Relative(_) => (
                 "a relative path can start in a different directory on each host",

@@ -54,7 +54,7 @@ impl<'a> Member<'a> {
         let name = &node.name;
         let shell = node_shell(connector, route, ssh).await.map_err(|failure| {
             if is_down(node) {
-                failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
+                failure.hint(format!("the agent on {name} does not respond; start the host, or add --skip-host {name}"))
             } else {
                 failure
             }

@@ -17,7 +17,7 @@ use crate::concurrent::join_all;
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
-use crate::model::{Container, Inventory, Node, ServiceName, World};
+use crate::model::{Absence, Container, Inventory, Node, ServiceName, World};
 use crate::output::{Output, all, combine, wrap};
 use crate::plan::data_move::follow_pending;
 use crate::plan::disposable::Disposal;
@@ -205,7 +205,22 @@ impl Fleet {
 
     pub(super) fn host(&self, node: &str) -> Result<&Host, Failure> {
         let found = self.hosts.iter().find(|host| host.name == node);
-        found.ok_or_else(|| Failure::new(format!("{node} is down")).hint("overlayd node ls"))
+        let absent = || Failure::new(format!("{node} is {}", self.absence(node)));
+        found.ok_or_else(|| absent().hint("overlayd node ls"))
+    }
+
+    /// Why there is no connection to `node`.
+    pub(super) fn absence(&self, node: &str) -> Absence {
+        let state = self.nodes.iter().find(|known| known.name == node).map(|known| known.state());
+        if self.skipped.iter().any(|name| name == node) {
+            Absence::Skipped
+        } else if self.unusable.contains_key(node) {
+            Absence::Unusable
+        } else if state == Some(NodeState::AgentLost) {
+            Absence::AgentLost
+        } else {
+            Absence::Down
+        }
     }
 
     pub(super) fn local_first(&self) -> Vec<&Host> {
@@ -269,6 +284,7 @@ impl Fleet {
                 drained: node.drained,
                 labels: node.labels.clone(),
                 inventory: inventories.remove(&node.name),
+                absence: self.absence(&node.name),
                 ..Node::default()
             };
             world.nodes.insert(node.name.clone(), observed);

@@ -92,7 +92,7 @@ pub(super) async fn with_releases(agent: &dyn Agent) -> Result<Vec<Project>, Cli
 /// Connects to `node` and the managers, among which it no longer counts.
 async fn connect(cluster: &Cluster<'_>, node: &Node, ssh: &SshOptions) -> Result<Fleet, Failure> {
     if is_down(node) {
-        return Err(Failure::new("it is down"));
+        return Err(Failure::new("its agent does not respond"));
     }
     let is_needed = |other: &Node| other.is_manager() || other.id == node.id;
     let mut fleet = Fleet::connect_some(cluster, ssh, is_needed).await?;

@@ -15,7 +15,8 @@ use super::fleet::Fleet;
 use super::images::Images;
 use crate::host::Host;
 use crate::model::{
-    Container, Kind, New, Plan, Project, Service, Step, VolumeFiles, World, includes_digest,
+    Container, Kind, New, PORTABLE_HINT, Plan, Project, Service, Step, VolumeFiles, World,
+    includes_digest,
 };
 use crate::plan::disposable::is_generated;
 use crate::project;
@@ -309,9 +310,8 @@ impl ImageVolumes {
             return Ok(());
         }
         Err(failure.hint(format!(
-            "to serve the image's files, add `{}`, or list the path under `x-overlayd.disposable` \
-             for every update; to keep the volume's files, mount it by its name, as an `external` \
-             volume",
+            "to serve the image's files, add `{}`; to keep the volume's files, mount it by its \
+             name, as an `external` volume; {PORTABLE_HINT}",
             Vec::from_iter(flags).join(" ")
         )))
     }

@@ -489,7 +489,8 @@ async fn find_or_build(
         Some(_) if !options.registry_auth => {
             "check its name, add --with-registry-auth after `docker login`, or build it here"
         }
-        _ => "check its name and `docker login`, or build or load it on this host",
+        Some(_) => "check its name and `docker login`, or build or load it on this machine",
+        None => "check its name and `docker login`, or build or load it on this host",
     };
     found.ok_or_else(|| {
         Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))

@@ -69,7 +69,11 @@ async fn print_logs(
     for node in
         fleet.nodes.iter().filter(|node| is_down(node) && !options.ssh.skipped.contains(&node.name))
     {
-        warn(&Failure::new(format!("{} is down, so its logs are missing", node.name)));
+        warn(&Failure::new(format!(
+            "{} is {}, so its logs are missing",
+            node.name,
+            fleet.absence(&node.name)
+        )));
     }
     let (hosts, services) = find_logs(&cluster, &fleet, options).await?;
     let [since, until] = [options.since, options.until]

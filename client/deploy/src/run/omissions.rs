@@ -15,7 +15,7 @@ pub(super) fn notices(project: &Project, world: &World, plan: &Plan) -> Vec<Stri
     let down = world.nodes.values().filter(|node| node.inventory.is_none());
     let mut notices: Vec<_> = down
         .filter(|node| crate::plan::concerns(project, world, &node.name))
-        .map(|node| format!("{} is down, so the plan leaves it out", node.name))
+        .map(|node| format!("{} is {}, so the plan leaves it out", node.name, node.absence))
         .collect();
     for planned in plan.waves.iter().flatten() {
         // The drain is manual, or that of an interrupted run that the record does not show.

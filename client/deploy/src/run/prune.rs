@@ -65,7 +65,9 @@ async fn prune(
     }
     let mut failures = fleet.unusable.clone();
     let down = fleet.nodes.iter().filter(|node| is_down(node) && !ssh.skipped.contains(&node.name));
-    failures.extend(down.map(|node| (node.name.clone(), Failure::new("the host is down"))));
+    failures.extend(down.map(|node| {
+        (node.name.clone(), Failure::new(format!("the host is {}", fleet.absence(&node.name))))
+    }));
 
     let usages = join_all(fleet.hosts.iter().map(Usage::read)).await;
     // The releases are read last, so that they include those of all tags that were listed.
@@ -133,7 +135,7 @@ async fn read_released(
     let timeout_seconds = Some(20);
     let wait = WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
     client.wait(&wait).await.map_err(|cause| {
-        let message = "this node may not know the latest releases, so no image was removed";
+        let message = "the manager may not know the latest releases, so no image was removed";
         wrap(message.into(), cause.into(), "check `overlayd status`, and run the command again")
     })?;
     let store = ReleaseStore(fleet);

@@ -105,8 +105,11 @@ async fn restart_recorded(
     let down: Vec<_> =
         world.nodes.keys().filter(|node| world.is_down(node) && is_needed(node)).collect();
     if !down.is_empty() {
-        let message =
-            format!("restarted {names}, but not on hosts that are down: {}", some_of(&down));
+        let message = format!(
+            "restarted {names}, but not on hosts that are {}: {}",
+            world.absences(&down),
+            some_of(&down)
+        );
         return Err(Failure::new(message)
             .hint("run the command again when they are back; --skip-host NODE leaves a host out"));
     }

@@ -79,7 +79,7 @@ async fn deployed_without_keys() -> State {
 fn unlisted_or_unmounted_paths_prevent_a_move_and_failover() {
     let mut unmounted = listed("h2");
     unmounted["services"]["web"]["volumes"][0]["source"] = json!("/absent");
-    let hints = ["/uploads", "/cache", "`x-overlayd.shared`", "`x-overlayd.disposable`"];
+    let hints = ["/uploads", "/cache", "docs/reference/x-overlayd.md"];
     let refusals: [(Value, &[&str]); 5] = [
         (uploader("h2", json!({})), &hints),
         (

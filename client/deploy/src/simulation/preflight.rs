@@ -40,7 +40,11 @@ fn an_old_compose_only_prevents_new_containers() {
         state.docker("h1").compose_versions =
             [("docker compose", "2.15.1"), ("docker-compose", "1.29.2")].into();
         let deployed = succeeds(&state, Command::Up, &on_second).await;
-        assert!(deployed.output.contains("is version 2.15.1 on this host"), "{}", deployed.output);
+        assert!(
+            deployed.output.contains("is version 2.15.1 on this machine"),
+            "{}",
+            deployed.output
+        );
         assert_eq!(deployed.state.hosts["h2"].containers.len(), 1);
 
         let phrases = ["on h1 is too old", "nothing was changed"];

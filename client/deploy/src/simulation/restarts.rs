@@ -135,10 +135,10 @@ fn a_restart_stops_at_a_replica_that_exits_and_can_leave_its_host_out() {
         state = succeeds(&state, Command::Restart, &file).await.state;
         state.skipped = None;
         state.down.insert("h1");
-        for liveness in ["down", "agent-lost"] {
+        for (liveness, absence) in [("down", "down"), ("agent-lost", "up without its agent")] {
             state.down_liveness = liveness;
-            let phrases = ["ready", "not on hosts that are down: h1"];
-            fails(&state, Command::Restart, &file, &phrases).await;
+            let omission = format!("not on hosts that are {absence}: h1");
+            fails(&state, Command::Restart, &file, &["ready", &omission]).await;
         }
     });
 }

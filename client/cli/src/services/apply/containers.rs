@@ -335,7 +335,11 @@ async fn dry_run(
                 Err(error) if UNRELATED_TO_ORPHANS.iter().any(|code| error.has_code(*code)) => {
                     Err(error)
                 }
-                planned => Ok(planned.unwrap_or_default()),
+                planned => {
+                    let mut planned = planned.unwrap_or_default();
+                    planned.notices.retain(|notice| !notice.contains("--prune"));
+                    Ok(planned)
+                }
             }
         }
         planned => planned,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::mounted::{self, Mounted, Mounts, Origin};
 use super::{Report, Storage, has_volume, is_backed_elsewhere};
 use crate::model::socket::DISCOVERY_TARGET;
-use crate::model::{Container, Kind, Project, Scope, Service, World};
+use crate::model::{Container, Kind, PORTABLE_HINT, Project, Scope, Service, World};
 use crate::plan::disposable::Disposal;
 use crate::plan::replica_slots::runs;
 use crate::render::mount_label::MountLabel;
@@ -180,7 +180,7 @@ impl Replacement<'_> {
             _ => "restore the mount, or stop the service and copy the data first".to_owned(),
         };
         if matches!((&old.origin, &new.origin), (Origin::Path(_), Origin::Path(_))) {
-            remedy += "; if it holds only code, list it under `x-overlayd.disposable`";
+            remedy += &format!("; {PORTABLE_HINT}");
         }
         // An existing source may be empty or old too, as may anything that a release names. A copied
         // file has what the project says.

@@ -17,7 +17,7 @@ pub(super) fn explain(
     failure: Failure,
 ) -> Failure {
     let described = of.eligible.iter().map(|&node| match node {
-        _ if of.is_down(node) => format!("{node} (down)"),
+        _ if of.is_down(node) => format!("{node} ({})", of.world.absence(node)),
         _ if of.is_drained(node) => format!("{node} (drained)"),
         _ => node.to_owned(),
     });
@@ -38,9 +38,11 @@ pub(super) fn explain(
         let related = some_of(&Vec::from_iter(related));
         causes.push(format!("it must run beside {related}, to share a namespace or data"));
     }
-    causes.extend(others().find_map(|other| of.service.common_mount(other.service)).map(|mount| {
-        format!("{mount} keeps them together, unless they list it under `x-overlayd.shared`")
-    }));
+    causes.extend(
+        others()
+            .find_map(|other| of.service.common_mount(other.service))
+            .map(|mount| format!("{mount} keeps them together")),
+    );
     let failure = Failure { causes, ..failure };
     let reachable = of.eligible.iter().copied().filter(|node| !of.is_down(node));
     let full = Vec::from_iter(reachable.filter(|node| !occupancy.has_resources(of, node)));

@@ -26,10 +26,11 @@ fn lose_h1(cluster: &mut Cluster) {
     (cluster.down, cluster.world.local) = (vec!["h1"], "h2".into());
 }
 
-fn assert_names_mount_and_keys(message: &str) {
-    for part in ["volume shop_data at /data", "`x-overlayd.shared`", "`x-overlayd.disposable`"] {
+fn assert_names_mount_and_safe_remedy(message: &str) {
+    for part in ["volume shop_data at /data", "docs/reference/x-overlayd.md"] {
         assert!(message.contains(part), "{message}");
     }
+    assert!(!message.contains("shared") && !message.contains("disposable"), "{message}");
 }
 
 #[test]
@@ -37,7 +38,7 @@ fn listing_a_mount_lets_a_deployed_service_move() {
     for list in [shared, disposable] {
         let mut cluster = deployed([database("db")]);
         cluster.service("db").deploy.constraints = hostname(true, "h2");
-        assert_names_mount_and_keys(&refusal(&cluster));
+        assert_names_mount_and_safe_remedy(&refusal(&cluster));
         *cluster.service("db") = list(cluster.service("db").clone());
         assert!(text(&up(&mut cluster)).starts_with("db: stops first"));
         assert_eq!(nodes(&cluster, "db"), "h2");
@@ -52,7 +53,7 @@ fn a_disposable_mount_releases_a_service_and_its_sidecar_from_a_down_node() {
     lose_h1(&mut cluster);
     let blocked = up(&mut cluster).blocked;
     assert_eq!(blocked.len(), 2);
-    blocked.iter().for_each(|line| assert_names_mount_and_keys(line));
+    blocked.iter().for_each(|line| assert_names_mount_and_safe_remedy(line));
     cluster.define([disposable(database("db")), sidecar]);
     assert!(up(&mut cluster).blocked.is_empty());
     assert_eq!(["db", "exporter"].map(|key| nodes(&cluster, key)), ["h1 h2", "h1 h2"]);
@@ -151,7 +152,7 @@ fn a_drain_moves_services_with_failover_and_names_the_others() {
     assert!(plan.drained.keys().eq(["db", "plain"]) && plan.blocked.is_empty());
     let expected = "db: stays on h1, which is drained\njob: unchanged\nplain: stays on h1, which";
     assert!(text(&plan).starts_with(expected), "{}", text(&plan));
-    assert_names_mount_and_keys(&plan.notices[0]);
+    assert_names_mount_and_safe_remedy(&plan.notices[0]);
     assert!(plan.notices[1].contains("`x-overlayd.failover`"));
     cluster.scope.services.insert("web".into());
     assert_eq!(up(&mut cluster).drained, plan.drained);

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use api::text::some_of;
 
-use crate::model::{FIXED_ADDRESS, Kind, Mount, PORTABLE_HINT, Plan, START_FIRST_HINT, Service};
+use crate::model::{
+    Absence, FIXED_ADDRESS, Kind, Mount, PORTABLE_HINT, Plan, START_FIRST_HINT, Service,
+};
 use crate::plan::groups::Group;
 use crate::plan::observed::Observed;
 use crate::plan::replica_slots::{ReplicaSlot, runs};
@@ -35,10 +37,10 @@ impl<'a> Tie<'a> {
     }
 
     /// Explains why the service `key` waits for `node`, which is down.
-    pub(super) fn explain(self, key: &str, node: &str) -> String {
+    pub(super) fn explain(self, key: &str, node: &str, absence: Absence) -> String {
         let waits_for = |what: &str| {
             format!(
-                "{key}: its {what} is on {node}, which is down, so no copy starts elsewhere; \
+                "{key}: its {what} is on {node}, which is {absence}, so no copy starts elsewhere; \
                  bring {node} back, or give up the {what} with `overlayd node rm {node}`"
             )
         };
@@ -46,7 +48,7 @@ impl<'a> Tie<'a> {
             Self::Address => waits_for("address"),
             Self::Data(holder) => format!("{}; {}", waits_for("data"), explain_data(holder)),
             Self::Writer(Service { key: writer, .. }, mount) => format!(
-                "{key}: {node} is down, but {writer} may still write from there to {mount}, which \
+                "{key}: {node} is {absence}, but {writer} may still write from there to {mount}, which \
                  is `shared`, so no copy starts elsewhere; bring {node} back, or power it off and \
                  run `overlayd node rm {node}`, or {START_FIRST_HINT}"
             ),
@@ -54,12 +56,12 @@ impl<'a> Tie<'a> {
     }
 }
 
-/// Names the mounts that tie `holder` to its hosts, and the keys that release them.
+/// Names the mounts that tie `holder` to its hosts, and says what releases them.
 pub(super) fn explain_data(holder: &Service) -> String {
     let mounts = Vec::from_iter(holder.data_mounts().map(Mount::to_string));
     // The image of an unselected service is unknown.
     let mounts = if mounts.is_empty() { "its image's VOLUME".into() } else { some_of(&mounts) };
-    format!("{} has data in {mounts}; to let it move, {PORTABLE_HINT}", holder.key)
+    format!("{} has data in {mounts}; {PORTABLE_HINT}", holder.key)
 }
 
 /// Says why a replicated service of the Swarm dialect depends on the hosts of its `replicas`.

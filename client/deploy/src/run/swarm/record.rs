@@ -258,9 +258,13 @@ fn check_nodes_are_up(
     let Some(SwarmTask { node, .. }) = tasks.iter().find(|task| world.is_down(&task.node)) else {
         return Ok(());
     };
-    Err(Failure::new(format!("Swarm ran {} on {node}, which is down", service.key))
-        .because_of("the task may still run, and its data is there")
-        .hint(format!("bring {node} back; or power it off, and run `overlayd node rm {node}`")))
+    Err(Failure::new(format!(
+        "Swarm ran {} on {node}, which is {}",
+        service.key,
+        world.absence(node)
+    ))
+    .because_of("the task may still run, and its data is there")
+    .hint(format!("bring {node} back; or power it off, and run `overlayd node rm {node}`")))
 }
 
 /// What has happened to a replica's data since the tasks were `recorded`.

@@ -31,7 +31,7 @@ pub(super) fn replaced_worker(lab: &Lab) -> Result<()> {
         if is_clean { lab.shut_down(engine) } else { lab.power_off(engine) }?;
         sees_node(lab.host(1), "h2", "down")?;
         let anywhere = stack.replace("node.hostname == h2", "");
-        fleet.up(&anywhere)?.explains(1, &["store", "h2", "shared", "disposable"])?;
+        fleet.up(&anywhere)?.explains(1, &["store", "h2", "has data in"])?;
 
         lab.boot(engine)?;
         for container in replaced {
