@@ -13,6 +13,8 @@ use gossip::{ClusterState, Level};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 
+use crate::dns_family::has_ipv4_only_hostname;
+
 pub use check::check;
 
 /// All networks, sorted by name.
@@ -49,6 +51,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         multicast: network.settings.multicast,
         hosts: network.settings.hosts,
         ipv4_only_dns: network.settings.ipv4_only_dns,
+        ipv4_only_hostname: has_ipv4_only_hostname(network, state),
         discovery: network.settings.discovery,
         discovery_labels: network.settings.discovery_labels.clone(),
         labels: network.settings.labels.clone(),

@@ -164,6 +164,7 @@ pub fn networks() -> Vec<Network> {
         isolated: false,
         multicast: false,
         ipv4_only_dns: false,
+        ipv4_only_hostname: false,
         discovery: false,
         discovery_labels: Default::default(),
         allow_to: None,

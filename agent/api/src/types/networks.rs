@@ -178,6 +178,9 @@ pub struct Network {
     /// Whether names resolve to IPv4 addresses only, even if the network has IPv6.
     #[serde(default)]
     pub ipv4_only_dns: bool,
+    /// Whether a container's `/etc/hosts` omits its own IPv6 address on this network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv4_only_hostname: bool,
     /// Whether hosts serve its containers on a read-only Docker API socket.
     #[serde(default)]
     pub discovery: bool,
