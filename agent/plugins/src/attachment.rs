@@ -1,5 +1,6 @@
 //! Attaches a container's network namespace to a network, for both plugins.
 
+use std::net::IpAddr;
 use std::os::unix::process::parent_id;
 
 use api::client::{Client, ClientError};
@@ -16,7 +17,7 @@ use crate::startup::when_ready;
 /// A completed attachment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedEndpoint {
-    /// The endpoint as the agent reports it.
+    /// The endpoint as the agent reports it, with only the addresses that the engine is to list.
     pub endpoint: Endpoint,
     /// Its network.
     pub network: NetworkDetail,
@@ -55,13 +56,19 @@ async fn try_attach(
         Some(pid) => request.pid = Some(pid),
         None => request.netns = Some(netns.to_owned()),
     }
+    let asks_for_ipv6 = request.ips.iter().any(IpAddr::is_ipv6);
     let endpoint = attach_and_publish(attachment, client, request).await?;
     let attached = describe(attachment, client, netns, &endpoint).await;
     if attached.is_err() {
         // If this fails, the engine's own cleanup detaches the endpoint.
         let _ = client.detach(&endpoint.id).await;
     }
-    attached
+    let mut attached = attached?;
+    // Podman writes every reported address to `/etc/hosts`, after the plugin has exited.
+    if attached.network.network.ipv4_only_hostname && !asks_for_ipv6 && is_podman(attachment) {
+        attached.endpoint.ips.retain(IpAddr::is_ipv4);
+    }
+    Ok(attached)
 }
 
 /// Attaches the endpoint. Engines request a container's ports on each of its networks, but only one
@@ -128,11 +135,18 @@ fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
 fn port_reserver(attachment: &Attachment) -> Option<&'static str> {
     match attachment.plugin {
         Plugin::Cni if nerdctl::id(&attachment.container).is_some() => Some("nerdctl"),
+        _ => is_podman(attachment).then_some("podman"),
+    }
+}
+
+/// Whether the calling engine is Podman.
+fn is_podman(attachment: &Attachment) -> bool {
+    match attachment.plugin {
         Plugin::Cni => {
             let engine = std::fs::read_to_string(format!("/proc/{}/comm", parent_id()));
-            engine.is_ok_and(|name| name.contains("podman")).then_some("podman")
+            engine.is_ok_and(|name| name.contains("podman"))
         }
-        Plugin::Netavark => Some("podman"),
+        Plugin::Netavark => true,
     }
 }
 

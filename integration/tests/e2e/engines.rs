@@ -61,6 +61,11 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     let endpoint = lab.host(1).json(&["endpoint", "inspect", "app/web"])?;
     ensure!(endpoint["ips"][0] == printed["IPAddress"], "{endpoint}\n{printed}");
     ensure!(endpoint["mac"] == printed["MacAddress"], "{endpoint}\n{printed}");
+    // The endpoint has an IPv6 address, but its host name does not.
+    let hosts = two.run(&["exec", "Web", "busybox", "cat", "/etc/hosts"])?;
+    let is_listed = |ip: &Value| ip.as_str().map(|address| hosts.contains(address));
+    let listed = [&endpoint["ips"][0], &endpoint["ips"][1]].map(is_listed);
+    ensure!(listed == [Some(true), Some(false)], "{endpoint}\n{hosts}");
 
     // Any container can be attached by name, and attaching is idempotent.
     one.run(&["run", "-d", "--network", "none", "--name", "lone", "image", "sleep", "600"])?;
