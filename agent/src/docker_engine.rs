@@ -3,6 +3,7 @@
 
 mod containers;
 mod exec;
+pub(crate) mod hosts_file;
 mod identity;
 pub(crate) mod raw;
 mod requester;

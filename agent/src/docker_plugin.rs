@@ -19,6 +19,7 @@ mod driver;
 mod endpoints;
 mod gateways;
 mod health;
+mod hosts;
 mod ifname;
 mod image_labels;
 mod last_addresses;

@@ -39,6 +39,9 @@ pub const IFNAME: &str = "com.docker.network.endpoint.ifname";
 pub const UNPUBLISH: &str = "NetworkDriver.RevokeExternalConnectivity";
 /// The method that removes an endpoint from its sandbox, which also unpublishes its ports.
 pub const LEAVE: &str = "NetworkDriver.Leave";
+/// The method that asks for an endpoint's details. Docker calls it after each `Join`, and before a
+/// new container's process starts.
+pub const ENDPOINT_INFO: &str = "NetworkDriver.EndpointOperInfo";
 
 /// A call that the agent handles.
 #[derive(Debug, PartialEq)]
@@ -51,6 +54,8 @@ pub enum Call {
     CreateEndpoint(CreateEndpoint),
     /// Add the endpoint to its sandbox.
     Join(Join),
+    /// Describe the endpoint. The keeper ignores the agent's reply.
+    EndpointInfo(EndpointRef),
     /// Publish the endpoint's ports.
     Publish(Publish),
     /// Unpublish the endpoint's ports.
@@ -76,6 +81,7 @@ impl Call {
             Self::CreateEndpoint(CreateEndpoint { at, .. })
             | Self::Join(Join { at, .. })
             | Self::Publish(Publish { at, .. })
+            | Self::EndpointInfo(at)
             | Self::Unpublish(at)
             | Self::Leave(at)
             | Self::DeleteEndpoint(at) => Some(&mut at.endpoint),
@@ -322,7 +328,6 @@ pub fn static_reply(method: &str) -> Option<Value> {
         "IpamDriver.GetDefaultAddressSpaces" => json!({
             "LocalDefaultAddressSpace": SPACE, "GlobalDefaultAddressSpace": SPACE,
         }),
-        "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
         // These report Swarm's nodes and keys, which overlayd does not use.
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return None,
@@ -355,6 +360,7 @@ pub fn parse(method: &str, body: &[u8]) -> Result<Call, ParseError> {
         "NetworkDriver.CreateEndpoint" => read(|b| json(b).map(Call::CreateEndpoint)),
         "NetworkDriver.Join" => read(|b| json(b).map(Call::Join)),
         "NetworkDriver.ProgramExternalConnectivity" => read(|b| json(b).map(Call::Publish)),
+        ENDPOINT_INFO => read(|b| json(b).map(Call::EndpointInfo)),
         UNPUBLISH => read(|b| json(b).map(Call::Unpublish)),
         LEAVE => read(|b| json(b).map(Call::Leave)),
         "NetworkDriver.DeleteEndpoint" => read(|b| json(b).map(Call::DeleteEndpoint)),
@@ -470,11 +476,12 @@ mod tests {
 
     use super::*;
 
-    const METHODS: [&str; 12] = [
+    const METHODS: [&str; 13] = [
         "NetworkDriver.CreateNetwork",
         "NetworkDriver.DeleteNetwork",
         "NetworkDriver.CreateEndpoint",
         "NetworkDriver.Join",
+        "NetworkDriver.EndpointOperInfo",
         "NetworkDriver.ProgramExternalConnectivity",
         "NetworkDriver.RevokeExternalConnectivity",
         "NetworkDriver.Leave",
@@ -541,7 +548,7 @@ mod tests {
                 assert!(matches!(parsed, Err(ParseError::Body { .. })), "{method} {body}");
             }
         }
-        for method in ["Plugin.Activate", "NetworkDriver.EndpointOperInfo"] {
+        for method in ["Plugin.Activate", "NetworkDriver.DiscoverNew"] {
             assert!(static_reply(method).is_some() && !is_removal(method));
         }
         for method in ["", "NetworkDriver.AllocateNetwork", "networkdriver.join", "x/../Join"] {

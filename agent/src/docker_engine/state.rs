@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Duration, Instant, sleep};
 use tracing::debug;
 
+use super::hosts_file::HostsFile;
 use super::requester::Requesters;
 use super::startup::Startup;
 use super::suspect::Suspect;
@@ -45,6 +46,9 @@ pub(crate) struct DockerState {
     pub(crate) physical_ports: std::sync::Mutex<BTreeMap<EndpointId, keeper::docker::Publish>>,
     /// The endpoints for which Docker was asked to add a multicast route.
     pub(crate) early_multicast: std::sync::Mutex<BTreeSet<EndpointId>>,
+    /// The endpoints that are joining a container, each with the `/etc/hosts` files that list it,
+    /// once those are found. The lock is held while a file is edited, and no other is taken then.
+    pub(crate) joining: Mutex<BTreeMap<EndpointId, Vec<HostsFile>>>,
     /// The endpoints that have left their sandbox. Docker removes their interfaces, and deletes
     /// the endpoints or joins them again afterwards.
     pub(crate) left: watch::Sender<BTreeSet<EndpointId>>,

@@ -29,7 +29,7 @@ use self::addresses::{
 use self::ports::{leave, publish, unpublish};
 use super::endpoints::{own_id, remove_endpoint, set_left};
 use super::several_networks::{redirect_publish, redirect_unpublish, waiting_publish};
-use super::{create, ifname, mirror, networks, sandbox};
+use super::{create, hosts, ifname, mirror, networks, sandbox};
 use crate::endpoints::records;
 use crate::endpoints::validate::parse_mac;
 use crate::networks::remove;
@@ -43,13 +43,17 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Ok(call) => call,
         Err(error) => return failure(Chain(&error)),
     };
-    until_started(agent.phase.subscribe(), OWN_LOG).await;
+    // Docker asks about all running containers when it starts, and must not wait for the agent.
+    let is_info = matches!(call, Call::EndpointInfo(_));
+    if !is_info {
+        until_started(agent.phase.subscribe(), OWN_LOG).await;
+    }
     if let (Some(endpoint), Ok(joined)) = (call.endpoint_mut(), agent.joined()) {
         *endpoint = own_id(agent, joined.id, *endpoint);
     }
     let writes =
         matches!(call, Call::RequestAddress(_) | Call::CreateEndpoint(_) | Call::DeleteEndpoint(_));
-    if writes || call.endpoint_mut().is_some() {
+    if writes || (call.endpoint_mut().is_some() && !is_info) {
         agent.pass_boot_gate().await;
     }
     if writes && let Some(joined) = agent.joined().ok().filter(|joined| !joined.is_provisional()) {
@@ -65,12 +69,17 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::DeleteNetwork(request) => delete_network(agent, &request.network).await,
         Call::CreateEndpoint(request) => create_endpoint(agent, request).await,
         Call::Join(request) => join(agent, request).await,
+        Call::EndpointInfo(request) => {
+            hosts::correct(agent, request.endpoint).await;
+            Ok(json!({}))
+        }
         Call::Publish(request) => publish(agent, &request).await,
         Call::Unpublish(request) => unpublish(agent, &request, false).await,
         // `Leave` also unpublishes the ports, because after a live restore Docker 29 does not
         // request that before it deletes the endpoint.
         Call::Leave(request) => {
             set_left(agent, request.endpoint, true);
+            hosts::remove_address(agent, request.endpoint).await;
             leave(agent, &request).await
         }
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
@@ -316,6 +325,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         publish(agent, &ports).await?;
     }
     set_left(agent, id, false);
+    hosts::begin(agent, id, &request.sandbox_key).await;
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
     let out = |is_v6: bool| {
         gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)

@@ -33,6 +33,7 @@ mod discovery_traefik;
 mod docker;
 mod docker_churn;
 mod docker_current;
+mod docker_hosts;
 mod docker_inside;
 mod docker_networks;
 mod docker_protocol;
@@ -207,6 +208,7 @@ fn main() -> ExitCode {
         docker_networks::scenarios(),
         docker_restarts::scenarios(),
         docker_current::scenarios(),
+        docker_hosts::scenarios(),
         docker_protocol::scenarios(),
         compose::scenarios(),
         compose_apply::scenarios(),

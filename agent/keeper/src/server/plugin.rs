@@ -96,6 +96,12 @@ impl Plugin {
             Err(error) => return (StatusCode::BAD_REQUEST, failure(Chain(&error))),
             Ok(_) => {}
         }
+        if method == protocol::ENDPOINT_INFO {
+            // The agent corrects a starting container's `/etc/hosts` meanwhile. Docker also asks
+            // about running containers, which must work without the agent.
+            let _ = timeout(INFO_WAIT, self.agent.docker(method, body)).await;
+            return (StatusCode::OK, json!({ "Value": {} }));
+        }
         if matches!(method, protocol::UNPUBLISH | protocol::LEAVE) {
             // Docker may reuse the ports at once, so try to release them before replying. On
             // failure the call is queued like any removal.
@@ -237,6 +243,8 @@ const ENDS: usize = 16_384;
 /// How long a request waits for earlier removals to be delivered. It is also the timeout for a call
 /// that releases published ports.
 const ENDS_FIRST: Duration = Duration::from_secs(1);
+/// How long a request for an endpoint's details waits for the agent.
+const INFO_WAIT: Duration = Duration::from_secs(5);
 /// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(250);
 /// How often the socket's file is checked.
@@ -303,6 +311,8 @@ mod tests {
             let answer = post(&served.socket, method, endpoint()).await;
             assert_eq!(answer, (StatusCode::OK, json!({})));
         }
+        let answer = post(&served.socket, protocol::ENDPOINT_INFO, endpoint()).await;
+        assert_eq!(answer, (StatusCode::OK, json!({ "Value": {} })));
         let (_, answer) = post(&served.socket, "NetworkDriver.Join", endpoint()).await;
         let reason = answer["Err"].as_str().expect("a reason");
         assert!(reason.contains("agent is not running"), "{reason}");

@@ -8,6 +8,7 @@ mod diagnostics;
 mod files;
 mod from_swarm;
 mod hints;
+mod host_name;
 mod images;
 mod jobs;
 mod known_data;
@@ -70,6 +71,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         diagnostics::scenarios,
         from_swarm::scenarios,
         hints::scenarios,
+        host_name::scenarios,
         images::scenarios,
         files::scenarios,
         oracle::scenarios,

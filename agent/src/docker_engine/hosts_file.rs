@@ -1,0 +1,196 @@
+//! Finds and edits the files that Docker mounts at its containers' `/etc/hosts`.
+//!
+//! Docker tells a plugin nothing about the container, and its API does not respond while it starts
+//! containers after a boot. A file is therefore found by its content. A container can write to its
+//! own file, so reads are bounded, and every file that matches is edited, not only the first.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use keeper::process::{Process, ProcessExt as _};
+
+/// A container's `/etc/hosts`.
+#[derive(Clone, Debug)]
+pub(crate) struct HostsFile {
+    /// The container's directory in Docker's data directory.
+    directory: PathBuf,
+    /// The file's size in bytes after the last edit.
+    pub(crate) edited_size: u64,
+}
+
+/// A change to the lines that map a container's host name to one of its endpoints. Docker's entries
+/// for `extra_hosts` and all other lines stay.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Edit {
+    /// Writes `ipv4` in dotted form, and removes the line of `omitted`.
+    Correct { ipv4: Ipv4Addr, omitted: Option<Ipv6Addr> },
+    /// Removes the line of this address.
+    Remove(Ipv4Addr),
+}
+
+impl HostsFile {
+    /// The file of a container, by its full ID.
+    pub(crate) fn for_container(root_dir: &Path, id: &str) -> Self {
+        Self { directory: root_dir.join(CONTAINERS).join(id), edited_size: 0 }
+    }
+
+    /// The files of all containers.
+    pub(crate) fn all(root_dir: &Path) -> io::Result<Vec<Self>> {
+        let entries = fs::read_dir(root_dir.join(CONTAINERS))?.flatten();
+        Ok(entries.map(|entry| Self { directory: entry.path(), edited_size: 0 }).collect())
+    }
+
+    /// The file's current size in bytes, or 0 if it is gone.
+    pub(crate) fn size(&self) -> u64 {
+        fs::metadata(self.path()).map_or(0, |metadata| metadata.len())
+    }
+
+    /// Applies `edit`, and returns whether the file listed its endpoint. The file is changed in
+    /// place, because it is bind-mounted.
+    ///
+    /// # Errors
+    /// The file needs a change, and cannot be written.
+    pub(crate) fn apply(&mut self, edit: Edit) -> io::Result<bool> {
+        // A container that has never started has no file.
+        let Some(before) = read(&self.path()) else { return Ok(false) };
+        self.edited_size = before.len() as u64;
+        if !lines(&before).filter_map(entry).any(|(address, _)| edit.concerns(address)) {
+            return Ok(false);
+        }
+        let hostname = read(&self.directory.join("hostname"));
+        let after = edit.apply(&before, hostname.as_deref());
+        if after != before {
+            let file = File::options().write(true).open(self.path())?;
+            file.write_all_at(&after, 0)?;
+            self.edited_size = after.len() as u64;
+            file.set_len(self.edited_size)?;
+        }
+        Ok(true)
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.join("hosts")
+    }
+}
+
+impl Edit {
+    fn concerns(self, address: IpAddr) -> bool {
+        let (Self::Correct { ipv4, .. } | Self::Remove(ipv4)) = self;
+        address.to_canonical() == ipv4 || self.removes(address)
+    }
+
+    fn removes(self, address: IpAddr) -> bool {
+        match self {
+            Self::Correct { omitted, .. } => omitted.is_some_and(|omitted| address == omitted),
+            Self::Remove(ipv4) => address == ipv4,
+        }
+    }
+
+    /// The new content of `hosts`. Before version 28, Docker writes the file `hostname` only after
+    /// a new container has joined its networks.
+    fn apply(self, hosts: &[u8], hostname: Option<&[u8]>) -> Vec<u8> {
+        let is_own = |(address, names): &(IpAddr, &str)| {
+            self.concerns(*address) && hostname.is_none_or(|own| starts_with_name(names, own))
+        };
+        let mut edited = Vec::new();
+        for line in lines(hosts) {
+            match entry(line).filter(is_own) {
+                Some((address, _)) if self.removes(address) => {}
+                Some((address, names)) => {
+                    edited.extend(format!("{}\t{names}", address.to_canonical()).bytes());
+                }
+                None => edited.extend(line),
+            }
+        }
+        edited
+    }
+}
+
+/// The data directory of a running daemon, as the agent can reach it. The daemon keeps its volume
+/// database open there from before it starts any container.
+pub(crate) fn root_dir(daemon: Process) -> Option<PathBuf> {
+    if !daemon.is_alive() {
+        return None;
+    }
+    let process = PathBuf::from(format!("/proc/{}", daemon.pid));
+    let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten();
+    let mut open = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+    let database = open.find(|path| path.ends_with("volumes/metadata.db"))?;
+    let root_dir = database.parent()?.parent()?.strip_prefix("/").ok()?;
+    Some(process.join("root").join(root_dir))
+}
+
+/// Reads a whole file, unless it is larger than [`MAX_BYTES`].
+fn read(path: &Path) -> Option<Vec<u8>> {
+    let mut content = Vec::new();
+    File::open(path).ok()?.take(MAX_BYTES as u64 + 1).read_to_end(&mut content).ok()?;
+    (content.len() <= MAX_BYTES).then_some(content)
+}
+
+fn lines(hosts: &[u8]) -> impl Iterator<Item = &[u8]> {
+    hosts.split_inclusive(|byte| *byte == b'\n')
+}
+
+/// Splits a line in Docker's format into its address and the rest.
+fn entry(line: &[u8]) -> Option<(IpAddr, &str)> {
+    let (address, names) = str::from_utf8(line).ok()?.split_once('\t')?;
+    Some((address.parse().ok()?, names))
+}
+
+/// Whether the first of `names` is `hostname`, with or without a domain.
+fn starts_with_name(names: &str, hostname: &[u8]) -> bool {
+    let rest = names.as_bytes().strip_prefix(hostname.trim_ascii());
+    matches!(rest, Some([b'\n' | b' ' | b'.', ..]))
+}
+
+const CONTAINERS: &str = "containers";
+const MAX_BYTES: usize = 256 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IPV4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
+    const IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
+    const OMIT: Edit = Edit::Correct { ipv4: IPV4, omitted: Some(IPV6) };
+    const KEEP: Edit = Edit::Correct { ipv4: IPV4, omitted: None };
+
+    /// Applies an edit to the file of the container `web`.
+    fn edited(hosts: &[u8], edit: Edit) -> Vec<u8> {
+        let root_dir = tempfile::tempdir().expect("a directory");
+        let mut file = HostsFile::for_container(root_dir.path(), "1");
+        fs::create_dir_all(&file.directory).expect("a new directory");
+        fs::write(file.directory.join("hostname"), "web\n").expect("a new file");
+        fs::write(file.path(), hosts).expect("a new file");
+        // A bind mount refers to the file as an open descriptor does.
+        let mut mounted = File::open(file.path()).expect("written");
+        file.apply(edit).expect("a writable file");
+        let mut content = Vec::new();
+        mounted.read_to_end(&mut content).expect("readable");
+        content
+    }
+
+    #[test]
+    fn only_the_endpoints_lines_for_the_host_name_change() {
+        let others: &[u8] =
+            b"::1\tlocalhost\nfd00::3\tweb2\n10.0.0.3\tdb web\n# \xff\n\nfd01::3\tweb\n";
+        for (before, edit, after) in [
+            ("10.0.0.3\tweb\nfd00::3\tweb\n", OMIT, "10.0.0.3\tweb\n"),
+            ("::ffff:10.0.0.3\tweb.a web\nfd00::3\tweb.a web\n", OMIT, "10.0.0.3\tweb.a web\n"),
+            ("::ffff:10.0.0.3\tweb\nfd00::3\tweb\n", KEEP, "10.0.0.3\tweb\nfd00::3\tweb\n"),
+            ("10.0.0.3\tweb\n10.1.0.3\tweb\n", Edit::Remove(IPV4), "10.1.0.3\tweb\n"),
+        ] {
+            let found = edited(&[others, before.as_bytes()].concat(), edit);
+            assert_eq!(found, [others, after.as_bytes()].concat(), "{before}");
+        }
+    }
+
+    #[test]
+    fn an_oversized_file_is_not_edited() {
+        let hosts = "fd00::3\tweb\n".repeat(MAX_BYTES / 10).into_bytes();
+        assert!(edited(&hosts, OMIT) == hosts);
+    }
+}
