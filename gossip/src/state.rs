@@ -373,7 +373,8 @@ impl ClusterState {
         let place = |node: &Node| (node.role != Role::Manager, node.admitted, node.id);
         let at = self.nodes.get(&id).map(place);
         let comes_first = |n: &Node| at.is_none_or(|at| place(n) < at);
-        let named = |n: &&Node| n.id != id && name_of(n).as_ref() == Some(&own);
+        let named =
+            |n: &&Node| n.id != id && n.facts.as_ref().is_some_and(|facts| facts.name == own);
         if self.nodes.values().filter(named).any(comes_first) {
             let start: String = id.to_string().chars().take(3).collect();
             return format!("{own}~{start}");

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use api::compose;
 use api::error::Failure;
 use codes::ErrorCode;
+use desired::replica_names::{is_task_name, may_have};
 use gossip::service::Service;
-use gossip::{ClusterState, NodeId};
+use gossip::{ClusterState, Deployment, NodeId};
 
 /// The project that a network's labels name.
 pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
@@ -21,12 +22,36 @@ pub fn own_name(endpoint: &gossip::Endpoint) -> String {
     endpoint.body.name.clone().unwrap_or_else(|| endpoint.body.id.short())
 }
 
-/// The name that `stack ps` gives the endpoint's container, if it is deployed: `shop_db.2`.
+/// The name that `stack ps` gives the endpoint's container, if it is deployed: `shop_db.2`. A worker
+/// chooses its labels and aliases, so it gets such a name only for what a manager has placed on it.
 pub fn replica_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> Option<String> {
+    let node = endpoint.node;
     let labels = &endpoint.body.labels;
-    // Check first, because the look-up of a node's name scans all nodes.
     labels.get(compose::STARTED_BY_UP)?;
-    compose::replica_name(|key| labels.get(key), &state.node_name(endpoint.node))
+    let deployment = state.deployment(labels.get(compose::PROJECT)?, labels.get(compose::SERVICE)?);
+    let task = endpoint.body.aliases.iter().find(|alias| is_task_name(&endpoint.body, alias));
+    let slot = match task {
+        Some(task) if !may_have(state, endpoint, task) => return None,
+        Some(task) => task.rsplit('.').nth(1)?.parse::<u32>().ok(),
+        // A 0.5.0 agent records no task names.
+        None => deployment.and_then(|deployment| only_slot(deployment, node)),
+    };
+    // The checked slot takes the place of the slot's label.
+    let slot_or_node = slot.map_or_else(|| state.node_name(node), |slot| slot.to_string());
+    let label = |key: &str| labels.get(key).filter(|_| key != compose::SLOT);
+    let name = compose::replica_name(label, &slot_or_node)?;
+    let is_placed = deployment.is_some_and(|deployment| {
+        deployment.nodes.contains_key(&node)
+            || deployment.standbys().iter().any(|standby| standby.node == node)
+    });
+    (slot.is_some() || is_placed || state.may_name(node, &name)).then_some(name)
+}
+
+/// The deployment's slot on `node`, if it has exactly one there.
+fn only_slot(deployment: &Deployment, node: NodeId) -> Option<u32> {
+    let mut slots = deployment.slots.iter().filter(|(_, holder)| **holder == node);
+    let (slot, _) = slots.next()?;
+    slots.next().is_none().then_some(*slot)
 }
 
 /// The [`replica_name`] and the container's ID, as plans print a name that several containers have.
@@ -53,8 +78,15 @@ pub fn replicas_named<'a>(state: &'a ClusterState, text: &str) -> Vec<&'a gossip
 pub fn display_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
     let Some(name) = replica_name(endpoint, state) else { return own_name(endpoint) };
     let neighbours = state.endpoints.with(gossip::Tag::Node(endpoint.body.network, endpoint.node));
+    // This skips the tasks of other slots without computing their names.
+    let prefix = format!("{name}.");
+    let has_prefix =
+        |body: &gossip::EndpointBody| body.aliases.iter().any(|alias| alias.starts_with(&prefix));
+    let is_task = has_prefix(&endpoint.body);
     let mut siblings = neighbours.filter(|other| {
-        other.body.id != endpoint.body.id && other.body.service == endpoint.body.service
+        other.body.id != endpoint.body.id
+            && other.body.service == endpoint.body.service
+            && has_prefix(&other.body) == is_task
     });
     if siblings.any(|other| replica_name(other, state).as_ref() == Some(&name)) {
         unique_replica_name(endpoint, state).unwrap_or(name)
@@ -196,8 +228,9 @@ mod tests {
         assert_eq!(shown(&cluster), "shop_web.host1.cafe456789ab");
         assert_eq!(replicas_named(&cluster.state, &shown(&cluster)).len(), 1);
         assert_eq!(replicas_named(&cluster.state, "Shop_Web.host1").len(), 2);
+        cluster.body(id).aliases.push("shop_web.2.0123456789abcdef".into());
         for (label, value, expected) in [
-            (compose::SLOT, "2", "shop_web.2"),
+            (compose::SLOT, "7", "shop_web.2"),
             (compose::STANDBY, "true", "shop_web.standby"),
             (compose::SERVICE, "$(reboot)", "shop-web-1"),
             (compose::SERVICE, "web", "shop_web.standby"),
@@ -206,6 +239,28 @@ mod tests {
             cluster.body(id).labels.insert(label.into(), value.into());
             assert_eq!(shown(&cluster), expected);
         }
+    }
+
+    #[test]
+    fn a_worker_has_a_replica_name_only_for_what_is_placed_on_it() {
+        let mut cluster = Cluster::new(3);
+        let worker = cluster.node(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        cluster.state.services.get_mut(&web).expect("made").body.spec.project = Some("shop".into());
+        let id = cluster.endpoint(2, app, "shop-web-1", "10.0.0.2");
+        let shown = |cluster: &Cluster| display_name(&cluster.state.endpoints[&id], &cluster.state);
+        cluster.label_as_deployed(id);
+        cluster.body(id).labels.insert(compose::SLOT.into(), "2".into());
+        assert_eq!(shown(&cluster), "shop-web-1");
+        cluster.deployment().nodes.insert(worker, 1);
+        assert_eq!(shown(&cluster), "shop_web.host2");
+        cluster.deployment().slots.insert(1, worker);
+        assert_eq!(shown(&cluster), "shop_web.1");
+        cluster.body(id).aliases.push("shop_web.2.0123456789abcdef".into());
+        assert_eq!(shown(&cluster), "shop-web-1");
+        cluster.deployment().slots.insert(2, worker);
+        assert_eq!(shown(&cluster), "shop_web.2");
     }
 
     #[test]
