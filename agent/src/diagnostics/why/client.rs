@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use api::compose;
 use api::error::Failure;
 use codes::ErrorCode;
 use desired::Unreachable;
-use gossip::service::{Ineligibility, Service};
-use gossip::{ClusterState, Endpoint, NetworkId, NodeId, ServiceId};
+use gossip::service::{Backend, Ineligibility, Service};
+use gossip::{ClusterState, Endpoint, EndpointBody, NetworkId, NodeId, ServiceId};
 use requests::{containers, endpoints, names};
 
 use super::facts::SourceFacts;
@@ -74,8 +75,7 @@ impl<'a> Client<'a> {
             return Self::among(state, text, None, group).ok_or_else(|| unknown(missing));
         }
         let service = names::find_service(state, text)?;
-        let mut backends = state.backends_of(service);
-        backends.retain(|backend| backend.ineligible != Some(Ineligibility::NodeNotAllowed));
+        let mut backends = replicas_of(state, service);
         backends
             .sort_by_key(|backend| (backend.endpoint.node != this, backend.ineligible.is_some()));
         let candidates = backends.into_iter().map(|backend| backend.endpoint).collect();
@@ -146,11 +146,19 @@ impl<'a> Client<'a> {
         names::display_name(self.endpoint, self.state)
     }
 
-    /// The endpoints of each container that the client's name means, apart from the one that probes.
+    /// The endpoints of each other replica of the container that probes.
     pub(super) fn others(&self) -> Vec<Vec<&'a Endpoint>> {
+        let probing = &self.endpoint.body;
+        // An alias can also belong to containers of other projects and services.
+        let is_replica = |body: &EndpointBody| {
+            self.service.is_some()
+                || (body.label(compose::PROJECT) == probing.label(compose::PROJECT)
+                    && body.own_service() == probing.own_service())
+        };
         let mut others: BTreeMap<_, _> = self
             .candidates
             .iter()
+            .filter(|endpoint| is_replica(&endpoint.body))
             .map(|endpoint| (containers::key(endpoint), Vec::new()))
             .collect();
         others.remove(&containers::key(self.endpoint));
@@ -185,6 +193,16 @@ impl<'a> Client<'a> {
             self.endpoints.iter().filter_map(|endpoint| state.networks.get(&endpoint.body.network));
         networks.map(|network| network.settings.name.as_str()).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// The backends of a service, ready or not, without the replaced ones and those on nodes that the
+/// service does not allow.
+pub(super) fn replicas_of<'a>(state: &'a ClusterState, service: &Service) -> Vec<Backend<'a>> {
+    let mut backends = state.backends_of(service);
+    backends.retain(|backend| {
+        !matches!(backend.ineligible, Some(Ineligibility::NodeNotAllowed | Ineligibility::Replaced))
+    });
+    backends
 }
 
 /// The endpoints of the container that has `endpoint`, according to the records.

@@ -7,6 +7,7 @@ use gossip::{Endpoint, EndpointId, Network};
 use requests::names;
 
 use super::{Path, Planner};
+use crate::diagnostics::why::client::replicas_of;
 use crate::diagnostics::why::facts::Direction;
 use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
 
@@ -64,8 +65,9 @@ impl Planner<'_> {
             selected.retain(is_same_site);
         }
         if let Choice::PeersOf(client) = choice {
-            let mut peers: Vec<_> = rows.iter().filter_map(endpoint).collect();
-            peers.retain(|peer| peer.body.id != client);
+            let replicas = replicas_of(state, service);
+            let mut peers: Vec<_> = replicas.iter().map(|replica| replica.endpoint).collect();
+            peers.retain(|peer| peer.body.network == network.id && peer.body.id != client);
             if !peers.is_empty() {
                 selected = peers;
             }

@@ -1,18 +1,18 @@
 //! Judges the policies between the client and the servers. One container probes, but the policies
 //! are evaluated for every replica on both sides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
 use desired::names_of;
 use desired::rules::{Rules, Verdict, members};
-use gossip::service::{Exposed, Ineligibility, Service};
-use gossip::{Endpoint, Network, NetworkId, Party};
+use gossip::service::{Exposed, Service};
+use gossip::{Endpoint, EndpointId, Network, NetworkId, Party};
 use requests::names::{display_name, own_name};
 use requests::policies::{NO_POLICY, describe_isolation, describe_rule};
 
 use super::{Path, Planner};
-use crate::diagnostics::why::client::Client;
+use crate::diagnostics::why::client::{Client, replicas_of};
 use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 
 /// One side of a connection, on one network.
@@ -41,9 +41,10 @@ impl Planner<'_> {
         let mut findings = Vec::new();
         let mut clients = BTreeMap::<NetworkId, Vec<&Endpoint>>::new();
         clients.entry(network.id).or_default().extend(client.on(network.id));
+        let server_networks: BTreeSet<_> = servers.iter().map(|to| to.body.network).collect();
         for replica in client.others() {
             let mut shared = replica.clone();
-            shared.retain(|own| servers.iter().any(|to| to.body.network == own.body.network));
+            shared.retain(|own| server_networks.contains(&own.body.network));
             match shared.into_iter().min_by_key(|own| own.body.network != network.id) {
                 Some(own) => clients.entry(own.body.network).or_default().push(own),
                 None => findings.extend(replica.first().map(|own| {
@@ -73,9 +74,7 @@ impl Planner<'_> {
         let Some(service) = service else {
             return path.servers.iter().filter_map(|to| state.endpoints.get(&to.id)).collect();
         };
-        let mut backends = state.backends_of(service);
-        backends.retain(|backend| backend.ineligible != Some(Ineligibility::NodeNotAllowed));
-        backends.into_iter().map(|backend| backend.endpoint).collect()
+        replicas_of(state, service).into_iter().map(|replica| replica.endpoint).collect()
     }
 
     fn policies_on(
@@ -86,12 +85,9 @@ impl Planner<'_> {
         port: Option<Exposed>,
     ) -> Vec<Finding> {
         let state = self.state;
-        let pairs = || {
-            let with_servers = |&client| to.endpoints.iter().map(move |&server| (client, server));
-            let all = from.endpoints.iter().flat_map(with_servers);
-            all.filter(|(client, server): &(&Endpoint, &Endpoint)| client.body.id != server.body.id)
-        };
-        let total = pairs().count();
+        let server_ids: BTreeSet<_> = to.endpoints.iter().map(|server| server.body.id).collect();
+        let on_both_sides = from.endpoints.iter().filter(|own| server_ids.contains(&own.body.id));
+        let total = from.endpoints.len() * server_ids.len() - on_both_sides.count();
         if total == 0 {
             let to_itself = |own: &&Endpoint| {
                 let name = display_name(own, state);
@@ -104,13 +100,20 @@ impl Planner<'_> {
         let mut allowing = BTreeMap::new();
         let mut first_denied = None;
         let mut denied = 0;
-        for (client, server) in pairs() {
-            match rules.verdict(client.body.id, server.body.id, port) {
-                Verdict::Open => {}
-                Verdict::Allowed(rule) => _ = allowing.insert(rule.by, rule),
-                Verdict::Refused => {
-                    first_denied.get_or_insert((client, server));
-                    denied += 1;
+        let groups = group_by_rules(&rules, &to.endpoints);
+        for &client in &from.endpoints {
+            let id = client.body.id;
+            for group in &groups {
+                let Some(server) = group.values().copied().find(|server| server.body.id != id) else {
+                    continue;
+                };
+                match rules.verdict(id, server.body.id, port) {
+                    Verdict::Open => {}
+                    Verdict::Allowed(rule) => _ = allowing.insert(rule.by, rule),
+                    Verdict::Refused => {
+                        first_denied.get_or_insert((client, server));
+                        denied += group.len() - usize::from(group.contains_key(&id));
+                    }
                 }
             }
         }
@@ -165,4 +168,18 @@ impl Planner<'_> {
         let mut parties = service_names.chain(other_names).filter_map(|name| name.parse().ok());
         parties.find(covers_side).map_or_else(|| own_name(endpoint), |party| party.to_string())
     }
+}
+
+/// Groups the servers that have the same rules, so that one verdict holds for a whole group.
+fn group_by_rules<'a>(
+    rules: &Rules<'_>,
+    servers: &[&'a Endpoint],
+) -> Vec<BTreeMap<EndpointId, &'a Endpoint>> {
+    let numbers = rules.groups();
+    let mut groups = BTreeMap::<Option<u32>, BTreeMap<EndpointId, &Endpoint>>::new();
+    for &server in servers {
+        let id = server.body.id;
+        groups.entry(numbers.get(&id).copied()).or_default().insert(id, server);
+    }
+    groups.into_values().collect()
 }

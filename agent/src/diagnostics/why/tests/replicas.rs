@@ -19,9 +19,12 @@ fn shop(from: &str, to: &str, resolved: &str) -> (Case, [EndpointId; 2]) {
     let replicas = [(1, 0), (2, 2)].map(|(slot, node)| {
         let id = cluster.endpoint(node, app, "shop-web-1", &format!("10.0.0.1{slot}"));
         cluster.label_as_deployed(id);
+        let holder = cluster.node(node);
+        cluster.deployment().slots.insert(slot, holder);
         let body = &mut *cluster.body(id);
         body.service = Some("shop_web".into());
-        body.labels.insert(compose::SLOT.into(), slot.to_string());
+        body.aliases.push(format!("shop_web.{slot}.0123456789abcdef"));
+        body.labels.insert("overlayd.rank".into(), slot.to_string());
         id
     });
     (case.request.from, case.request.to) = (from.into(), to.into());
@@ -62,6 +65,7 @@ fn a_service_reaches_itself_through_another_replica() {
         assert_ne!(path.client, Some(path.servers[0].id), "{from} to {to}");
         case.isolate();
         assert!(case.denial().ends_with("--network app shop_web shop_web:5432/tcp"));
+        assert_eq!(case.denial().contains("2 of 2 pairs"), from == to, "{from} to {to}");
         case.allow("shop_web", "shop_web");
         assert!(case.judge(|_| {}).0);
     }
@@ -75,9 +79,33 @@ fn a_single_replica_is_said_to_connect_to_itself() {
 }
 
 #[test]
+fn a_replaced_container_is_no_replica() {
+    let (mut case, _) = shop("shop_web", "shop_web", "10.0.0.11");
+    let replaced = case.cluster.node(2);
+    case.cluster.deployment().replaced.insert(replaced);
+    case.isolate();
+    assert_eq!(case.path().targets(), [("10.0.0.11".parse().expect("an address"), Some(5432))]);
+    assert!(message(&case.judge(|_| {}).1, "policy").starts_with("shop_web.1 connects to itself"));
+}
+
+#[test]
+fn a_container_of_another_project_with_the_same_alias_is_no_replica() {
+    let (mut case, [first, second]) = shop("worker", "db", "10.0.0.3");
+    let blog = case.cluster.network(0, "blog", "10.0.1.0/24");
+    let foreign = case.cluster.endpoint(1, blog, "blog-worker-1", "10.0.1.2");
+    case.cluster.body(foreign).labels.insert(compose::PROJECT.into(), "blog".into());
+    for id in [first, second, foreign] {
+        case.cluster.body(id).aliases.push("worker".into());
+    }
+    assert!(case.judge(|_| {}).0);
+    case.allow("overlayd.rank=1", "db");
+    assert!(case.denial().starts_with("shop_web.2 may not reach db"));
+}
+
+#[test]
 fn a_client_fails_while_a_replica_that_does_not_probe_is_denied() {
     let (mut case, _) = shop("shop_web", "db", "10.0.0.3");
-    case.allow("io.overlayd.slot=1", "db");
+    case.allow("overlayd.rank=1", "db");
     assert_eq!(
         case.denial(),
         "shop_web.2 may not reach db:5432/tcp: no policy allows it; 1 of 2 pairs of replicas are \
@@ -91,7 +119,7 @@ fn a_client_fails_while_a_replica_that_does_not_probe_is_denied() {
 fn a_server_fails_while_a_replica_that_gets_no_probe_is_denied() {
     let (mut case, _) = shop("web", "shop_web", "10.0.0.100");
     case.cluster.state.services.values_mut().for_each(|web| web.body.spec.local_first = true);
-    case.allow("db", "io.overlayd.slot=2");
+    case.allow("db", "overlayd.rank=2");
     assert_eq!(case.path().servers.len(), 1);
     assert!(case.denial().starts_with("web may not reach shop_web.2:5432/tcp"));
 }
@@ -114,7 +142,7 @@ fn a_client_fails_while_a_replica_lacks_the_network() {
 #[test]
 fn a_client_fails_while_the_list_of_another_replica_lacks_the_destination() {
     let (mut case, _) = shop("shop_web", "api.test", "203.0.113.1");
-    let from = "io.overlayd.slot=2".parse().expect("a party");
+    let from = "overlayd.rank=2".parse().expect("a party");
     let policy = PolicyBody {
         allow_to: AllowList::parse(["other.test"]).ok(),
         ..PolicyBody::new(case.app, from, gossip::Party::Everyone, [].into())
