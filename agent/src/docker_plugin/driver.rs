@@ -79,8 +79,10 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         // request that before it deletes the endpoint.
         Call::Leave(request) => {
             set_left(agent, request.endpoint, true);
+            // The ports go first, because the keeper waits only 1 s for their release.
+            let answer = leave(agent, &request).await;
             hosts::remove_address(agent, request.endpoint).await;
-            leave(agent, &request).await
+            answer
         }
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request).await,
