@@ -11,6 +11,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use keeper::process::{Process, ProcessExt as _};
+use rustix::fs::{Mode, OFlags};
+use tracing::warn;
 
 /// A container's `/etc/hosts`.
 #[derive(Clone, Debug)]
@@ -53,7 +55,7 @@ impl HostsFile {
     ///
     /// # Errors
     /// The file needs a change, and cannot be written.
-    pub(crate) fn apply(&mut self, edit: Edit) -> io::Result<bool> {
+    fn apply(&mut self, edit: Edit) -> io::Result<bool> {
         // A container that has never started has no file.
         let Some(before) = read(&self.path()) else { return Ok(false) };
         self.edited_size = before.len() as u64;
@@ -61,9 +63,9 @@ impl HostsFile {
             return Ok(false);
         }
         let hostname = read(&self.directory.join("hostname"));
-        let after = edit.apply(&before, hostname.as_deref());
+        let Some(after) = edit.apply(&before, hostname.as_deref()) else { return Ok(false) };
         if after != before {
-            let file = File::options().write(true).open(self.path())?;
+            let file = open(&self.path(), OFlags::WRONLY)?;
             file.write_all_at(&after, 0)?;
             self.edited_size = after.len() as u64;
             file.set_len(self.edited_size)?;
@@ -77,35 +79,53 @@ impl HostsFile {
 }
 
 impl Edit {
-    fn concerns(self, address: IpAddr) -> bool {
-        let (Self::Correct { ipv4, .. } | Self::Remove(ipv4)) = self;
-        address.to_canonical() == ipv4 || self.removes(address)
-    }
-
-    fn removes(self, address: IpAddr) -> bool {
-        match self {
-            Self::Correct { omitted, .. } => omitted.is_some_and(|omitted| address == omitted),
-            Self::Remove(ipv4) => address == ipv4,
-        }
-    }
-
-    /// The new content of `hosts`. Before version 28, Docker writes the file `hostname` only after
-    /// a new container has joined its networks.
-    fn apply(self, hosts: &[u8], hostname: Option<&[u8]>) -> Vec<u8> {
-        let is_own = |(address, names): &(IpAddr, &str)| {
-            self.concerns(*address) && hostname.is_none_or(|own| starts_with_name(names, own))
-        };
-        let mut edited = Vec::new();
-        for line in lines(hosts) {
-            match entry(line).filter(is_own) {
-                Some((address, _)) if self.removes(address) => {}
-                Some((address, names)) => {
-                    edited.extend(format!("{}\t{names}", address.to_canonical()).bytes());
+    /// Edits `files`, and returns those that listed the endpoint. A failure is only logged, so that
+    /// one container cannot prevent the edit of another's file.
+    pub(crate) fn apply_to_all(self, files: Vec<HostsFile>) -> Vec<HostsFile> {
+        let mut found = Vec::new();
+        for mut file in files {
+            match file.apply(self) {
+                Ok(true) => found.push(file),
+                Ok(false) => {}
+                Err(error) => {
+                    let path = file.path();
+                    warn!(path = %path.display(), %error, "cannot write a container's /etc/hosts");
                 }
-                None => edited.extend(line),
             }
         }
-        edited
+        found
+    }
+
+    fn concerns(self, address: IpAddr) -> bool {
+        let (Self::Correct { ipv4, .. } | Self::Remove(ipv4)) = self;
+        address.to_canonical() == ipv4
+    }
+
+    /// The new content of `hosts`, if it lists the endpoint. Before version 28, Docker writes the
+    /// file `hostname` only after a new container has joined its networks.
+    ///
+    /// Docker appends an endpoint's IPv4 line after the `extra_hosts`, and its IPv6 line directly
+    /// after that. Only this pair changes, so a repeated correction deletes no further line.
+    fn apply(self, hosts: &[u8], hostname: Option<&[u8]>) -> Option<Vec<u8>> {
+        let is_own = |(address, names): (IpAddr, &str)| {
+            self.concerns(address) && hostname.is_none_or(|own| starts_with_name(names, own))
+        };
+        let all: Vec<&[u8]> = lines(hosts).collect();
+        let index = all.iter().rposition(|line| entry(line).is_some_and(is_own))?;
+        let (_, names) = entry(all[index])?;
+        let mut edited: Vec<u8> = all[..index].concat();
+        let mut rest = &all[index + 1..];
+        if let Self::Correct { ipv4, omitted } = self {
+            edited.extend(format!("{ipv4}\t{names}").bytes());
+            if let Some(ipv6) = omitted
+                && let Some((next, others)) = rest.split_first()
+                && entry(next) == Some((IpAddr::V6(ipv6), names))
+            {
+                rest = others;
+            }
+        }
+        edited.extend(rest.iter().copied().flatten());
+        Some(edited)
     }
 }
 
@@ -123,10 +143,18 @@ pub(crate) fn root_dir(daemon: Process) -> Option<PathBuf> {
     Some(process.join("root").join(root_dir))
 }
 
+/// Opens a container's file without waiting. A lease that the container holds on the file would
+/// otherwise block the call for 45 s.
+fn open(path: &Path, access: OFlags) -> io::Result<File> {
+    let flags = access | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
 /// Reads a whole file, unless it is larger than [`MAX_BYTES`].
 fn read(path: &Path) -> Option<Vec<u8>> {
     let mut content = Vec::new();
-    File::open(path).ok()?.take(MAX_BYTES as u64 + 1).read_to_end(&mut content).ok()?;
+    let file = open(path, OFlags::RDONLY).ok()?;
+    file.take(MAX_BYTES as u64 + 1).read_to_end(&mut content).ok()?;
     (content.len() <= MAX_BYTES).then_some(content)
 }
 
@@ -140,10 +168,15 @@ fn entry(line: &[u8]) -> Option<(IpAddr, &str)> {
     Some((address.parse().ok()?, names))
 }
 
-/// Whether the first of `names` is `hostname`, with or without a domain.
+/// Whether the first of `names` is `hostname`, with or without a domain. Docker follows a name
+/// that has a domain with its short form.
 fn starts_with_name(names: &str, hostname: &[u8]) -> bool {
     let rest = names.as_bytes().strip_prefix(hostname.trim_ascii());
-    matches!(rest, Some([b'\n' | b' ' | b'.', ..]))
+    match rest {
+        Some([b'\n' | b' ', ..]) => true,
+        Some([b'.', domain @ ..]) => domain.contains(&b' '),
+        _ => false,
+    }
 }
 
 const CONTAINERS: &str = "containers";
@@ -151,6 +184,8 @@ const MAX_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::{CWD, mkfifoat};
+
     use super::*;
 
     const IPV4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
@@ -158,11 +193,17 @@ mod tests {
     const OMIT: Edit = Edit::Correct { ipv4: IPV4, omitted: Some(IPV6) };
     const KEEP: Edit = Edit::Correct { ipv4: IPV4, omitted: None };
 
+    /// Creates a container's directory, without any file.
+    fn container(root_dir: &Path, id: &str) -> HostsFile {
+        let file = HostsFile::for_container(root_dir, id);
+        fs::create_dir_all(&file.directory).expect("a new directory");
+        file
+    }
+
     /// Applies an edit to the file of the container `web`.
     fn edited(hosts: &[u8], edit: Edit) -> Vec<u8> {
         let root_dir = tempfile::tempdir().expect("a directory");
-        let mut file = HostsFile::for_container(root_dir.path(), "1");
-        fs::create_dir_all(&file.directory).expect("a new directory");
+        let mut file = container(root_dir.path(), "1");
         fs::write(file.directory.join("hostname"), "web\n").expect("a new file");
         fs::write(file.path(), hosts).expect("a new file");
         // A bind mount refers to the file as an open descriptor does.
@@ -189,8 +230,45 @@ mod tests {
     }
 
     #[test]
+    fn extra_hosts_stay_through_repeated_corrections() {
+        let extra = "10.0.0.3\tother\nfd00::3\tother\nfd00::3\tweb.example.com\nfd00::3\tweb\n";
+        let before = format!("{extra}::ffff:10.0.0.3\tweb\nfd00::3\tweb\n");
+        let expected = format!("{extra}10.0.0.3\tweb\n").into_bytes();
+        for hostname in [None, Some("web\n".as_bytes())] {
+            assert_eq!(OMIT.apply(before.as_bytes(), hostname).as_ref(), Some(&expected));
+            assert_eq!(OMIT.apply(&expected, hostname).as_ref(), Some(&expected));
+        }
+    }
+
+    #[test]
+    fn extra_hosts_stay_through_repeated_removals() {
+        let extra = "10.0.0.3\tother\n10.0.0.3\tweb.example.com\n";
+        let before = format!("{extra}10.0.0.3\tweb\n");
+        for hosts in [before.as_str(), extra] {
+            assert_eq!(edited(hosts.as_bytes(), Edit::Remove(IPV4)), extra.as_bytes());
+        }
+    }
+
+    #[test]
+    fn a_failed_write_does_not_end_the_scan() {
+        let hosts = "10.0.0.3\tweb\nfd00::3\tweb\n";
+        let root_dir = tempfile::tempdir().expect("a directory");
+        let failing = container(root_dir.path(), "1");
+        let other = container(root_dir.path(), "2");
+        // Even root cannot write to a FIFO at an offset. The reader keeps its content alive.
+        mkfifoat(CWD, failing.path(), Mode::RWXU).expect("a new FIFO");
+        let _reader = open(&failing.path(), OFlags::RDONLY).expect("no wait for a writer");
+        fs::write(failing.path(), hosts).expect("room in the FIFO");
+        fs::write(other.path(), hosts).expect("a new file");
+
+        let found = OMIT.apply_to_all(vec![failing, other.clone()]);
+        assert_eq!(found.iter().map(HostsFile::path).collect::<Vec<_>>(), [other.path()]);
+        assert_eq!(fs::read_to_string(other.path()).expect("readable"), "10.0.0.3\tweb\n");
+    }
+
+    #[test]
     fn an_oversized_file_is_not_edited() {
-        let hosts = "fd00::3\tweb\n".repeat(MAX_BYTES / 10).into_bytes();
+        let hosts = "10.0.0.3\tweb\nfd00::3\tweb\n".repeat(MAX_BYTES / 20).into_bytes();
         assert!(edited(&hosts, OMIT) == hosts);
     }
 }

@@ -18,6 +18,7 @@
 
 use std::future::pending;
 use std::io;
+use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +89,13 @@ async fn follow_start(agent: Arc<Agent>, id: EndpointId, has_sandbox: bool) {
         // cancel-safe: an edit that has begun runs to its end
         () = polling => {}
     }
-    correct(&agent, id).await;
+    // The last correction scans all files, because the known ones may be other containers'.
+    let known = agent.docker.joining.lock().await.get_mut(&id).map(take).unwrap_or_default();
+    // The keeper of 0.5.0 does not forward `EndpointOperInfo`. Without polling, this edit would
+    // then be the first, and the process may already have bound the IPv6 address.
+    if !has_sandbox || !known.is_empty() {
+        correct(&agent, id).await;
+    }
     agent.docker.joining.lock().await.remove(&id);
 }
 
@@ -103,9 +110,17 @@ async fn until_mounted(agent: &Agent, id: EndpointId) {
 async fn correct_rewrites(agent: &Agent, id: EndpointId) {
     correct(agent, id).await;
     let mut last_sizes = Vec::new();
+    let mut rescan_delay = POLL_INTERVAL;
     loop {
         sleep(POLL_INTERVAL).await;
         let files = agent.docker.joining.lock().await.get(&id).cloned().unwrap_or_default();
+        if files.is_empty() {
+            // A scan reads every container's file, so it backs off.
+            sleep(rescan_delay).await;
+            rescan_delay *= 2;
+            correct(agent, id).await;
+            continue;
+        }
         let sizes: Vec<_> = files.iter().map(HostsFile::size).collect();
         let is_rewritten = files.iter().zip(&sizes).any(|(file, size)| file.edited_size != *size);
         if is_rewritten && sizes == last_sizes {
@@ -137,13 +152,7 @@ async fn apply(
     let edited = spawn_blocking(move || {
         let root_dir = daemon.and_then(hosts_file::root_dir).or(reported);
         let root_dir = root_dir.ok_or_else(|| io::Error::other("its location is unknown"))?;
-        let mut found = Vec::new();
-        for mut file in candidates(&root_dir)? {
-            if file.apply(edit)? {
-                found.push(file);
-            }
-        }
-        io::Result::Ok(found)
+        io::Result::Ok(edit.apply_to_all(candidates(&root_dir)?))
     });
     edited.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         let endpoint = id.short();
