@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod apply;
+mod backends;
 pub(crate) mod hosts;
 pub(crate) mod image;
 pub(crate) mod listings;

@@ -3,8 +3,8 @@
 use api::client::{Client, ClientError};
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, DataMoves, Deployment, DockerDaemon, Done, DrainRequest,
-    MoveRequest, Network, NetworkUpdate, Node, Policy, Project, ProjectState, RemoveRequest,
-    RunHistory, ServiceDetail, WaitRequest,
+    MoveRequest, Network, NetworkUpdate, Node, NodeLabelsRequest, Policy, Project, ProjectState,
+    RemoveRequest, RunHistory, ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -13,7 +13,7 @@ use crate::host::lease::leases;
 /// An agent that is written to only while the command has its locks.
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
 
-/// The routes that change the cluster's records. `set_runs` needs no lock.
+/// The routes that change the cluster's records. `set_runs` and `label_node` need no lock.
 const WRITES: [&str; 8] = [
     "update_network",
     "apply",
@@ -65,6 +65,7 @@ macro_rules! agent {
 
 agent! {
     nodes() -> Vec<Node>;
+    label_node(node: str, request: NodeLabelsRequest) -> Node;
     networks() -> Vec<Network>;
     update_network(name: str, request: NetworkUpdate) -> Done;
     policies() -> Vec<Policy>;

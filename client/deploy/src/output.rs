@@ -42,7 +42,8 @@ impl Output<'_> {
     }
 
     pub(crate) fn progress(self, event: &str, container: &Container) {
-        let Container { service, node, name, .. } = container;
+        let Container { service, node, .. } = container;
+        let name = container.replica();
         self.write(Stream::Progress, &format!("{service} on {node}: {event} {name}"));
     }
 

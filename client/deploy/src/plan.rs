@@ -204,8 +204,8 @@ fn check_hosts_differ(world: &World) -> Result<(), Failure> {
     let mut nodes = BTreeMap::new();
     for container in world.all_containers() {
         let node = &container.node;
-        let name = &container.name;
         if let Some(other) = nodes.insert(&container.id, node) {
+            let name = container.replica();
             return Err(Failure::new(format!(
                 "{other} and {node} report the same container {name}"
             ))

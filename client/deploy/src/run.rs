@@ -13,6 +13,7 @@ pub(crate) mod daemons;
 mod data_losses;
 mod data_move;
 pub(crate) mod definitions;
+mod dockerless;
 pub(crate) mod down;
 pub(crate) mod exec;
 mod expected_ports;

@@ -18,6 +18,7 @@ mod creation;
 mod credentials;
 mod data_moves;
 mod docker;
+mod dockerless;
 mod execution;
 mod exploration;
 mod failover;

@@ -8,13 +8,13 @@ use api::error::Failure;
 use deploy::{BusyMounts, ExecOptions, OneOffOptions, Output, Target};
 
 use super::hosts::{SshArgs, printer, require_manager};
-use super::lookup::{StackService, resolve_service};
+use super::lookup::{StackService, resolve_replica, resolve_service};
 use crate::terminal::output::Io;
 
 /// Selects a replica.
 #[derive(Debug, clap::Args)]
 struct TargetArgs {
-    /// Service name, full name (PROJECT_NAME) or ID
+    /// Service name, full name (PROJECT_NAME) or ID, or a replica's name from `stack ps`
     service: String,
     /// Use a replica on this node, even one that gets no traffic [default: a working replica,
     /// preferably on this host]
@@ -88,8 +88,15 @@ pub struct ForwardArgs {
 
 impl TargetArgs {
     async fn resolve(self, client: &Client) -> Result<Target, Failure> {
-        let StackService { project, service } = resolve_service(client, &self.service).await?;
-        Ok(Target { project, service, node: self.node, ssh: self.ssh.into_options(client) })
+        let (StackService { project, service }, replica) =
+            resolve_replica(client, &self.service).await?;
+        Ok(Target {
+            project,
+            service,
+            replica,
+            node: self.node,
+            ssh: self.ssh.into_options(client),
+        })
     }
 }
 
@@ -103,8 +110,9 @@ pub(crate) async fn exec(client: &Client, args: ExecArgs, io: &mut Io<'_>) -> an
 
 pub(crate) async fn run(client: &Client, args: OneOffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     require_manager(client, "service run").await?;
-    let target = TargetArgs { service: args.service, node: args.node, ssh: args.ssh };
-    let target = target.resolve(client).await?;
+    let StackService { project, service } = resolve_service(client, &args.service).await?;
+    let ssh = args.ssh.into_options(client);
+    let target = Target { project, service, replica: None, node: args.node, ssh };
     let options = OneOffOptions {
         command: args.command,
         image: args.image,

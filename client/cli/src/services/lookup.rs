@@ -8,7 +8,7 @@ use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::types::Dialect;
 use codes::ErrorCode;
-use deploy::service_names;
+use deploy::{ReplicaSelector, service_names};
 
 use crate::terminal::output::list;
 
@@ -45,6 +45,39 @@ pub(crate) async fn resolve_service(client: &Client, text: &str) -> Result<Stack
     };
     let service = found.name.strip_prefix(&format!("{project}_")).unwrap_or(&found.name);
     Ok(StackService { service: service.to_lowercase(), project })
+}
+
+/// As [`resolve_service`], for an argument that may also be the name of one of its replicas.
+pub(crate) async fn resolve_replica(
+    client: &Client,
+    text: &str,
+) -> Result<(StackService, Option<ReplicaSelector>), Failure> {
+    match find_replica(client, text).await? {
+        Some((service, replica)) => Ok((service, Some(replica))),
+        None => Ok((resolve_service(client, text).await?, None)),
+    }
+}
+
+/// Finds the service of the replica `text`, unless that is no replica's name.
+pub(crate) async fn find_replica(
+    client: &Client,
+    text: &str,
+) -> Result<Option<(StackService, ReplicaSelector)>, Failure> {
+    if text.contains('.') { replica_among(&stack_services(client).await?, text) } else { Ok(None) }
+}
+
+fn replica_among(
+    all: &[StackService],
+    text: &str,
+) -> Result<Option<(StackService, ReplicaSelector)>, Failure> {
+    if find_by_name(all, text)?.is_some() {
+        return Ok(None);
+    }
+    let mut ambiguity = None;
+    let found = ReplicaSelector::parse(text, |name| {
+        find_by_name(all, name).map_err(|failure| ambiguity = Some(failure)).ok()?.cloned()
+    });
+    ambiguity.map_or(Ok(found), Err)
 }
 
 /// The names of the projects of `stack deploy`.
@@ -104,5 +137,16 @@ mod tests {
         assert_eq!(find("db"), Ok(Some(&all[3])));
         assert_eq!(find("app_db"), Ok(None));
         assert_eq!(find("web"), Err("web is ambiguous: it matches shop_web, blog_web".into()));
+    }
+
+    #[test]
+    fn a_service_with_a_dot_wins_over_a_replica() {
+        let all = [("shop", "web"), ("blog", "web"), ("shop", "db"), ("shop", "db.1")].map(
+            |(project, service)| StackService { project: project.into(), service: service.into() },
+        );
+        let find = |text| replica_among(&all, text).map(|found| Some(found?.1.to_string()));
+        assert_eq!(find("DB.2"), Ok(Some("shop_db.2".into())));
+        assert_eq!(find("shop_db.1"), Ok(None));
+        assert!(find("web.2").is_err());
     }
 }

@@ -2,8 +2,10 @@
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{DrainRequest, MoveRequest};
+use api::types::{Backend, DrainRequest, MoveRequest};
 use clap::Subcommand;
+use codes::ErrorCode;
+use deploy::SshOptions;
 
 use super::apply::logs;
 use super::hosts::SshArgs;
@@ -11,7 +13,7 @@ use super::listings::service_text::{backend_table, details};
 use super::listings::{ListArgs, all_services, one_service};
 use super::lookup::resolve_service;
 use super::stack::{releases, update};
-use super::{access, removal};
+use super::{access, backends, removal};
 use crate::terminal::output::{Io, ListFormat, ShowFormat};
 
 /// Commands on services.
@@ -94,7 +96,7 @@ pub enum ServiceCommand {
     Drain {
         /// Service name, full name (PROJECT_NAME) or ID
         service: String,
-        /// Endpoint name, NODE/NAME or ID, or a container's ID
+        /// A replica's name from `stack ps`, an endpoint's name, NODE/NAME or ID, or a container's ID
         #[arg(required = true, value_name = "BACKEND")]
         backends: Vec<String>,
         /// Send new connections to the backends again
@@ -102,6 +104,8 @@ pub enum ServiceCommand {
         undo: bool,
         #[command(flatten)]
         format: ListFormat,
+        #[command(flatten)]
+        ssh: SshArgs,
     },
 }
 
@@ -115,11 +119,15 @@ pub(crate) async fn run(
             all_services::ls(client, list, &ssh.into_options(client), io).await
         }
         ServiceCommand::Inspect { service, format, ssh } => {
-            if let Some(detail) = one_service::definition(client, &service).await? {
+            let ssh = ssh.into_options(client);
+            if let Some(mut detail) = one_service::definition(client, &service).await? {
+                if !format.json {
+                    backends::rename(client, &detail.service, &mut detail.serving, &ssh).await;
+                }
                 return format.print(&detail, details, io);
             }
             let found = resolve_service(client, &service).await?;
-            let status = one_service::status(client, &found, &ssh.into_options(client), io).await?;
+            let status = one_service::status(client, &found, &ssh, io).await?;
             format.print(&status, one_service::details, io)
         }
         ServiceCommand::Ps(args) => one_service::ps(client, args, io).await,
@@ -137,17 +145,41 @@ pub(crate) async fn run(
             io.answer(&format!("{service}\n"))?;
             Ok(0)
         }
-        ServiceCommand::Drain { service, backends, undo, format } => {
+        ServiceCommand::Drain { service, backends: names, undo, format, ssh } => {
             require_network(client, &service).await?;
+            let ssh = ssh.into_options(client);
             let mut drained = Vec::new();
-            for backend in backends {
-                let backend =
-                    client.drain_backend(&service, &backend, &DrainRequest { undo }).await;
-                drained.push(backend?);
+            for name in names {
+                drained.push(drain(client, &service, &name, undo, &ssh, io).await?);
+            }
+            if !format.json
+                && !format.quiet
+                && let Ok(detail) = client.service(&service).await
+            {
+                backends::rename(client, &detail.service, &mut drained, &ssh).await;
             }
             format.print(&drained, |backend| &backend.id, |all| backend_table(all, false), io)
         }
     }
+}
+
+/// Drains the backend that the agent knows as `name`, or else that of the replica `name`.
+async fn drain(
+    client: &Client,
+    service: &str,
+    name: &str,
+    undo: bool,
+    ssh: &SshOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Backend> {
+    let request = DrainRequest { undo };
+    let unknown = match client.drain_backend(service, name, &request).await {
+        Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => error,
+        drained => return Ok(drained?),
+    };
+    let detail = client.service(service).await?;
+    let id = backends::find(client, &detail, name, ssh, io).await?.ok_or(unknown)?;
+    Ok(client.drain_backend(service, &id, &request).await?)
 }
 
 /// Refuses a service that is on no overlayd network, which the agent would call unknown.

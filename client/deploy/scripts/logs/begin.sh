@@ -3,10 +3,15 @@
 : "${project?}" "${services?}" "${tail?}"
 
 filter=label=com.docker.compose.project=$project tail=${tail:-all} began=$(date +%s)
-key='"com.docker.compose.service"' count='"com.docker.compose.container-number"'
+key='"com.docker.compose.service"'
+# `template FUNCTION` prints the template of the labels that name a replica: NUMBER.SLOT.STANDBY.MODE.
+template() {
+    printf '{{%s "%s"}}.' "$1" com.docker.compose.container-number "$1" io.overlayd.slot \
+        "$1" overlayd.standby "$1" io.overlayd.mode
+}
 # shellcheck disable=SC2154 # the caller sets `service`
 is_selected() { case " ${services:-$service} " in *" $service "*) ;; *) false; esac; }
-format="{{.Label $key}} {{.ID}} {{.Label $count}}"
+format="{{.Label $key}} {{.ID}} $(template .Label)"
 # shellcheck disable=SC2034 # the rest of the script reads it
 containers=$(docker ps -a --no-trunc -f "$filter" --format "$format") || exit
 echo "$began"

@@ -160,12 +160,12 @@ impl Host {
         let may_be_job = !matches!(&*container.restart_policy, "always" | "unless-stopped");
         let start = HostOperation::Start {
             id: container.id.clone(),
-            name: name.unwrap_or(&container.name).to_owned(),
+            name: name.map_or_else(|| container.replica(), str::to_owned),
             rename: name.is_some(),
             once: container.state == State::Created && may_be_job,
         };
         let result = self.change(&start, &[]).await;
-        result.map_err(self.cannot(&format!("start {}", name.unwrap_or(&container.name))))
+        result.map_err(self.cannot(&format!("start {}", container.replica())))
     }
 
     /// Stops a container gracefully and removes it, with all that was kept to restore it. Its
@@ -175,10 +175,10 @@ impl Host {
         container: &Container,
         disposable: &[&str],
     ) -> Result<(), Failure> {
-        let cannot = self.cannot(&format!("remove {}", container.name));
+        let cannot = self.cannot(&format!("remove {}", container.replica()));
         let removal = HostOperation::Remove {
             id: container.id.clone(),
-            name: container.name.clone(),
+            name: container.replica(),
             directory: self.snapshot_directory(),
             image: container.snapshot.image.clone(),
             tag: parking::image_tag(container),
@@ -199,9 +199,9 @@ impl Host {
 
     /// Stops a container gracefully.
     pub(crate) async fn stop(&self, container: &Container) -> Result<(), Failure> {
-        let stop = HostOperation::Stop { id: container.id.clone(), name: container.name.clone() };
+        let stop = HostOperation::Stop { id: container.id.clone(), name: container.replica() };
         let result = self.change_slowly(inspect::grace_period(container), &stop, &[]).await;
-        result.map_err(self.cannot(&format!("stop {}", container.name)))
+        result.map_err(self.cannot(&format!("stop {}", container.replica())))
     }
 
     /// Removes the unused networks that Compose created for the project on this host alone.

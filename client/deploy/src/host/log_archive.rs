@@ -1,7 +1,8 @@
 //! Keeps the logs of removed containers on their host, for `logs --previous`.
 //!
-//! Each log is a file named `SERVICE@RUN@NUMBER@ID`, with the service in lower case. A service has
-//! only the files of the last run that removed one of its containers here.
+//! Each log is a file named `SERVICE@RUN@NUMBER@ID`, with the service in lower case. `.SLOT`
+//! follows the number of a container that has one. A service has only the files of the last run that
+//! removed one of its containers here.
 
 use std::io;
 
@@ -25,10 +26,13 @@ impl Host {
             directory: self.log_directory(),
             service,
             run: run_id.to_owned(),
-            number: container.number,
+            number: match container.slot {
+                Some(slot) => format!("{}.{slot}", container.number),
+                None => container.number.to_string(),
+            },
         };
         let result = self.change(&save, &[]).await;
-        result.map_err(self.cannot(&format!("save the log of {}", container.name)))
+        result.map_err(self.cannot(&format!("save the log of {}", container.replica())))
     }
 
     /// The service of each saved log.
@@ -81,7 +85,7 @@ timeout() { yes "2026-01-01T00:00:00.000000000Z $(printf %0968d 0)" | head -n 50
                 directory: directory.display().to_string(),
                 service: service.into(),
                 run: run.into(),
-                number: 1,
+                number: "1".into(),
             };
             Shell::local().query(&save.with_stubs(DOCKER)).await?;
         }

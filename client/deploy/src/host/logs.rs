@@ -1,5 +1,6 @@
 //! Reads the logs of a host's containers.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use api::error::escape_untrusted;
@@ -11,12 +12,15 @@ use super::script::Words;
 use super::shell::within;
 use super::transport::{Process, RESPONSE_TIMEOUT};
 use super::{Host, LogPosition};
+use crate::model::ReplicaSelector;
 use crate::supervisor::{waiting_for, with_progress};
 
 /// Which lines to read.
 pub(crate) struct LogQuery {
     /// The Compose keys. An empty list selects all services.
     pub(crate) services: Vec<String>,
+    /// The replicas to print, by the full name of their service. Other services print all.
+    pub(crate) replicas: BTreeMap<String, Vec<ReplicaSelector>>,
     /// The number of lines from the end of each log.
     pub(crate) tail: Option<u32>,
     /// The earliest time, in the form of [`LogLine::time`].
@@ -33,9 +37,14 @@ impl LogQuery {
         }
     }
 
-    fn covers(&self, line: &LogLine) -> bool {
-        line.time.is_none()
-            || self.since <= line.time && (self.until.is_none() || line.time <= self.until)
+    fn covers(&self, line: &LogLine, host: &Host) -> bool {
+        let writer = line.writer(&host.project, &host.name);
+        let is_selected = self.replicas.get(&writer.service).is_none_or(|selectors| {
+            selectors.iter().any(|selector| writer.is_selected_by(selector))
+        });
+        let is_in_time = line.time.is_none()
+            || self.since <= line.time && (self.until.is_none() || line.time <= self.until);
+        is_selected && is_in_time
     }
 }
 
@@ -59,7 +68,7 @@ impl LogStream<'_> {
             };
             self.process = Some(process);
             self.latest = self.latest.parse_next(&line);
-            if self.query.covers(&self.latest) {
+            if self.query.covers(&self.latest, self.host) {
                 return Ok(Some(self.latest.clone()));
             }
         }
@@ -143,16 +152,16 @@ mod tests {
 
     #[tokio::test]
     async fn new_and_restarted_containers_are_followed() {
-        let restarted = "a web-1 | --since 1800000000.000000005";
+        let restarted = "a web@1 | --since 1800000000.000000005";
         let expected =
-            ["7", restarted, "a web-1 | --tail 9", "c web-2 | --since 7", "d web-3 | --tail 9"];
+            ["7", restarted, "a web@1 | --tail 9", "c web@2 | --since 7", "d web@3 | --tail 9"];
         assert_eq!(follow(None, "").await, expected);
     }
 
     #[tokio::test]
     async fn containers_resume_at_their_cursors_or_at_the_first_attempt() {
         let lines = follow(Some(5), "b=T1 a=T2 e=T3").await;
-        for line in ["a web-1 | --since T2", "d web-3 | --since 5"] {
+        for line in ["a web@1 | --since T2", "d web@3 | --since 5"] {
             assert!(lines.iter().any(|printed| printed == line), "{lines:?}");
         }
     }
@@ -189,7 +198,7 @@ docker() {
         let directory = logs.path().display().to_string();
         let read = HostOperation::ReadSavedLogs { selection: web(), directory };
         let lines = output(&read.with_stubs("docker() { :; }; date() { echo 7; }")).await;
-        let expected = "7,a web-1 | T1 z,d web-3 | T2 b,d web-3 | T2 a,a web-1 | T4 y,d web-3 | T5";
+        let expected = "7,a web@1 | T1 z,d web@3 | T2 b,d web@3 | T2 a,a web@1 | T4 y,d web@3 | T5";
         assert_eq!(lines.join(","), expected);
     }
 

@@ -172,12 +172,12 @@ operations! {
     Unpark {
         id: String, name: String, policy: Option<String>, start: bool, directory: String,
         original: String,
-    } => "restoring {name}", [sh!("lib/set_name"), sh!("containers/unpark")];
+    } => "restoring container {id:.12}", [sh!("lib/set_name"), sh!("containers/unpark")];
 
     /// Creates a container in place of `stale` and of any container with its name. The `volumes`
     /// must exist. Each line of the input is the path and the body of a POST to Docker's API.
     Recreate { name: String, stale: Option<String>, volumes: Words, networks: Vec<String> }
-        => "creating {name} again",
+        => "creating a removed container again",
         [sh!("lib/await_networks"), sh!("lib/pipes"), sh!("containers/recreate")];
 
     /// Runs `docker exec`.
@@ -272,7 +272,7 @@ operations! {
         [r#"docker logs --tail 50 "$id" 2>&1 | tail -c 65536"#];
 
     /// Saves a container's last 10,000 lines, up to 4 MiB, in place of those of earlier runs.
-    SaveLog { id: String, directory: String, service: String, run: String, number: u32 }
+    SaveLog { id: String, directory: String, service: String, run: String, number: String }
         => "saving the log of {service}", [sh!("lib/private"), sh!("logs/save")];
 
     /// Deletes the directory of the saved logs.

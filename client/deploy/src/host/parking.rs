@@ -39,7 +39,7 @@ impl Host {
         let snapshot = snapshot.to_string();
         let park = HostOperation::Park {
             id: container.id.clone(),
-            name: container.name.clone(),
+            name: container.replica(),
             parked_name: inspect::parked_name(container),
             directory: self.snapshot_directory(),
             size: snapshot.len(),
@@ -48,7 +48,7 @@ impl Host {
         };
         let grace = inspect::grace_period(container);
         let result = self.change_slowly(grace, &park, snapshot.as_bytes()).await;
-        result.map_err(self.cannot(&format!("stop {}", container.name)))
+        result.map_err(self.cannot(&format!("stop {}", container.replica())))
     }
 
     /// Restores the name and the restart policy of a container, and starts it if it `must_run`. A
@@ -131,7 +131,7 @@ impl Host {
             original: old.id.clone(),
         };
         let result = self.change(&unpark, &[]).await;
-        result.map_err(self.cannot(&format!("restore {}", old.name)))?;
+        result.map_err(self.cannot(&format!("restore {}", old.replica())))?;
         let restored = self.inspect(&current.id).await?;
         Ok(Container { image_digests: old.image_digests.clone(), ..restored })
     }
@@ -143,7 +143,7 @@ impl Host {
         stale: Option<&Container>,
         copies: &BTreeMap<&str, &str>,
     ) -> Result<Container, Failure> {
-        let cannot = self.cannot(&format!("create the removed container {} again", old.name));
+        let cannot = self.cannot(&format!("create the removed container {} again", old.replica()));
         let name = inspect::parked_name(old);
         let image = self.provide_image(old).await?;
         let mut labels = old.snapshot.config.labels.clone();
@@ -190,7 +190,7 @@ impl Host {
                 Err(refusal) => error = refusal,
             }
         }
-        let message = format!("{} and its image were removed from {}", old.name, self.name);
+        let message = format!("{} and its image were removed from {}", old.replica(), self.name);
         Err(Failure::new(message).because(&error).hint("deploy a version that works"))
     }
 }

@@ -16,7 +16,7 @@ impl Host {
         let mut grace = Duration::ZERO;
         for container in containers {
             starts.push([container.id.clone(), container.started_at().to_owned()]);
-            names.push(container.name.as_str());
+            names.push(container.replica());
             grace = grace.saturating_add(inspect::grace_period(container));
         }
         let names = names.join(", ");
@@ -33,6 +33,7 @@ impl Host {
         let update =
             HostOperation::SetRestartPolicy { id: container.id.clone(), policy: policy.to_owned() };
         let result = self.change(&update, &[]).await;
-        result.map_err(self.cannot(&format!("change the restart policy of {}", container.name)))
+        result
+            .map_err(self.cannot(&format!("change the restart policy of {}", container.replica())))
     }
 }

@@ -91,7 +91,7 @@ impl DataMove {
             .containers
             .iter()
             .rev()
-            .map(|old| format!("{}: stop {} on {from}", old.service, old.name));
+            .map(|old| format!("{}: stop {} on {from}", old.service, old.replica()));
         let copies = self.copied.iter().map(|name| {
             if self.before.is_old(to, name) {
                 format!("{name}: delete the old copy on {to}, and copy from {from} to {to}")

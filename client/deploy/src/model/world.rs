@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::compose::STANDBY;
+use api::compose::{PROJECT, STANDBY};
+use api::error::escape_untrusted;
 use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, UnclaimedVolume};
 
 use super::{
-    ByService, Capacity, JobHistory, Kind, Resources, SWARM_DRIVER, ServiceName, Snapshot,
-    SwarmTask,
+    ByService, Capacity, JobHistory, Kind, MODE_LABEL, ReplicaName, ReplicaSelector, Resources,
+    SWARM_DRIVER, ServiceName, Snapshot, SwarmTask,
 };
 
 /// A container of the project, as Docker reports it.
@@ -16,7 +17,7 @@ use super::{
 pub(crate) struct Container {
     /// The full ID.
     pub(crate) id: String,
-    /// The name without the suffix of a parked container.
+    /// Docker's name, without the suffix of a parked container. Messages use [`Self::replica`].
     pub(crate) name: String,
     pub(crate) node: String,
     pub(crate) service: String,
@@ -79,6 +80,25 @@ impl Container {
 
     pub(crate) fn label(&self, key: &str) -> Option<&str> {
         self.snapshot.label(key)
+    }
+
+    /// The name by which messages call the container.
+    pub(crate) fn replica(&self) -> String {
+        let mode = self.label(MODE_LABEL).unwrap_or_default();
+        self.replica_name(&self.full_service()).unique(mode, &self.id)
+    }
+
+    pub(crate) fn is_selected_by(&self, selector: &ReplicaSelector) -> bool {
+        selector.selects(self.replica_name(&self.full_service()), &self.id)
+    }
+
+    fn replica_name<'a>(&'a self, service: &'a str) -> ReplicaName<'a> {
+        ReplicaName { service, slot: self.slot, is_standby: self.is_standby(), node: &self.node }
+    }
+
+    fn full_service(&self) -> String {
+        let project = escape_untrusted(self.label(PROJECT).unwrap_or_default());
+        format!("{project}_{}", ServiceName::new(&self.service))
     }
 
     /// The value of [`REPLICA_LABEL`](super::REPLICA_LABEL), if it has the form that `up` writes.
@@ -205,6 +225,8 @@ pub(crate) struct Node {
     pub(crate) manager: bool,
     pub(crate) drained: bool,
     pub(crate) labels: BTreeMap<String, String>,
+    /// Whether the member has no Docker. It counts as down, and no service is eligible for it.
+    pub(crate) lacks_docker: bool,
     /// What the host has, or `None` if it is down.
     pub(crate) inventory: Option<Inventory>,
     /// Why it has no inventory, if it has none.

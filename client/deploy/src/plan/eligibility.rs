@@ -15,7 +15,7 @@ pub(crate) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> 
     let is_named = |node: &Node, word: &str| {
         if world.nodes.contains_key(word) { node.name == word } else { node.id.starts_with(word) }
     };
-    let all = world.nodes.values();
+    let all = world.nodes.values().filter(|node| !node.lacks_docker);
     all.filter(|node| {
         deploy.nodes.is_empty() || deploy.nodes.iter().any(|name| is_named(node, name))
     })

@@ -594,7 +594,7 @@ pub(super) fn report_lost_volumes(observed: &Observed<'_>, planned: &ServicePlan
     let deploy = &observed.service.deploy;
     let parked = observed.containers.iter().filter(|container| container.parked);
     for container in parked.filter(|container| planned.creates_on(&container.node)) {
-        let name = &container.name;
+        let name = container.replica();
         let node = &container.node;
         let volumes = container.volumes.iter().filter(|(target, _)| !deploy.is_portable(target));
         let lost = volumes.filter(|(_, volume)| !observed.has_volume(node, volume));

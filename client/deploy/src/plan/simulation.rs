@@ -1,5 +1,6 @@
 //! A cluster in memory that executes plans, for the planner's tests.
 
+use api::compose::PROJECT;
 use api::error::Failure;
 use api::types::Deployment;
 use compose::{Attribute, Constraint, Deploy, Dialect, Failover};
@@ -164,7 +165,9 @@ impl Cluster {
             number,
             slot,
             reservation: service.reservation,
-            snapshot: Snapshot::new(json!({"Created": format!("{number:08}")})),
+            snapshot: Snapshot::new(
+                json!({"Created": format!("{number:08}"), "Config": {"Labels": {PROJECT: "shop"}}}),
+            ),
             by_up: true,
             version: Some(service.version),
             ..Container::default()

@@ -112,7 +112,8 @@ fn a_down_node_loses_its_stateless_replicas_and_keeps_its_data() {
     assert_eq!([nodes(&cluster, "db"), nodes(&cluster, "web")], ["h1", "h1 h2 h2 h3"]);
     assert!(cluster.world.deployments["web"].replaced.contains("h1"));
     cluster.down.clear();
-    let expected = "db: unchanged\nweb: remove web-4 on h1, replaced while its node was down\n";
+    let expected =
+        "db: unchanged\nweb: remove shop_web.h1.4 on h1, replaced while its node was down\n";
     assert_eq!(text(&up(&mut cluster)), expected);
 }
 
@@ -140,7 +141,8 @@ fn an_update_that_is_killed_anywhere_resumes_with_one_database() {
         let volumes = cluster.running("db")[0].volumes.clone();
         cluster.service("db").version = "2".into();
         let plan = cluster.plan().expect("a plan");
-        let expected = "db: stops first, because it writes to a volume\ndb: replace db-1 on h1\n";
+        let expected =
+            "db: stops first, because it writes to a volume\ndb: replace shop_db.h1.1 on h1\n";
         assert_eq!(text(&plan), expected);
         assert!(cluster.execute(&plan, commands).is_none());
         let resumed = up(&mut cluster);
@@ -173,7 +175,7 @@ fn a_sidecar_is_replaced_after_its_owner() {
     cluster.scope.services.insert("vpn".into());
     assert!(refusal(&cluster).contains("add app to the command"));
     cluster.scope.services.clear();
-    assert!(text(&up(&mut cluster)).ends_with("app: replace app-2 on h1\n"));
+    assert!(text(&up(&mut cluster)).ends_with("app: replace shop_app.h1.2 on h1\n"));
 }
 
 #[test]
@@ -185,7 +187,7 @@ fn adoption_keeps_the_pinned_container_and_its_directory() {
     (container.directory, container.compose_hash) = ("/srv/shop".into(), "hash".into());
     assert!(refusal(&cluster).contains("both h2 and h1 have a copy"));
     cluster.world.pins.insert("db", "h2".into());
-    assert_eq!(text(&up(&mut cluster)), "db: remove db-1 on h1\n");
+    assert_eq!(text(&up(&mut cluster)), "db: remove shop_db.h1.1 on h1\n");
     cluster.host("h2").containers.clear();
     up(&mut cluster);
     assert_eq!(cluster.host("h2").containers[0].directory, "/srv/shop");
@@ -196,7 +198,8 @@ fn the_pin_follows_a_stateless_replica() {
     let mut cluster = deployed([stateless("web", 1)]);
     cluster.world.pins.insert("web", "h1".into());
     cluster.service("web").deploy.nodes.insert("id-h3".into());
-    let expected = "web: replace web-1 on h1 with a container on h3\nweb: move the pin to h3\n";
+    let expected =
+        "web: replace shop_web.h1.1 on h1 with a container on h3\nweb: move the pin to h3\n";
     assert_eq!(text(&up(&mut cluster)), expected);
 }
 
@@ -208,7 +211,7 @@ fn a_job_runs_again_only_after_a_failure() {
     cluster.host("h1").containers[0].state = State::Running;
     assert_eq!(text(&up(&mut cluster)), "job: wait for it to finish\n");
     cluster.host("h1").containers[0].state = State::Exited(1);
-    assert!(text(&up(&mut cluster)).ends_with("job: replace job-1 on h1\n"));
+    assert!(text(&up(&mut cluster)).ends_with("job: replace shop_job.h1.1 on h1\n"));
 }
 
 #[test]
@@ -233,9 +236,12 @@ fn rollout_keeps_the_count_of_this_host() {
     assert!(refusal(&cluster).contains("no containers on this host"));
     started_by_compose(&mut cluster, "web", "h1");
     started_by_compose(&mut cluster, "web", "h2");
-    assert_eq!(text(&cluster.plan().expect("a plan")), "web: replace web-1 on h1\n");
+    assert_eq!(text(&cluster.plan().expect("a plan")), "web: replace shop_web.h1.1 on h1\n");
     cluster.create("web", "h1");
-    assert_eq!(text(&cluster.plan().expect("a plan")), "web: finish replacing web-1 on h1\n");
+    assert_eq!(
+        text(&cluster.plan().expect("a plan")),
+        "web: finish replacing shop_web.h1.1 on h1\n"
+    );
 }
 
 #[test]
@@ -294,7 +300,7 @@ fn the_working_replica_survives_a_scale_down() {
             cluster.service("web").deploy.replicas = 1;
             cluster.service("web").version = version.into();
             let plan = text(&cluster.plan().expect("a plan"));
-            assert!(plan.ends_with("web: remove web-1 on h1\n"), "{plan}");
+            assert!(plan.ends_with("web: remove shop_web.h1.1 on h1\n"), "{plan}");
         }
     }
 }
@@ -307,7 +313,7 @@ fn the_working_replica_is_replaced_last() {
         fault(container(&mut cluster, "web-3"));
         cluster.service("web").version = "2".into();
         let plan = text(&cluster.plan().expect("a plan"));
-        assert!(plan.ends_with("web: replace web-1 on h1\n"), "{plan}");
+        assert!(plan.ends_with("web: replace shop_web.h1.1 on h1\n"), "{plan}");
     }
 }
 
@@ -317,7 +323,7 @@ fn a_paused_or_dead_container_of_the_current_version_is_replaced() {
         let mut cluster = replicas(1, true);
         let web = container(&mut cluster, "web-1");
         (web.state, web.is_stuck) = (state, true);
-        assert_eq!(text(&up(&mut cluster)), "web: replace web-1 on h1\n");
+        assert_eq!(text(&up(&mut cluster)), "web: replace shop_web.h1.1 on h1\n");
     }
 }
 
@@ -329,7 +335,7 @@ fn of_two_parked_containers_the_one_that_worked_is_kept_for_the_rollback() {
         let web = container(&mut cluster, name);
         (web.state, web.parked, web.had_failed) = (State::Exited(0), true, had_failed);
     }
-    let expected = "web: replace web-2 on h1\nweb: remove stopped web-1 on h1\n";
+    let expected = "web: replace shop_web.h1.2 on h1\nweb: remove stopped shop_web.h1.1 on h1\n";
     assert_eq!(text(&up(&mut cluster)), expected);
 }
 
@@ -340,7 +346,10 @@ fn a_volume_that_was_pruned_with_its_container_is_a_data_loss() {
     (db.state, db.parked) = (State::Exited(0), true);
     cluster.host("h1").volumes.clear();
     let plan = up(&mut cluster);
-    assert!(plan.data_losses["db"][0].starts_with("the volume at /data of db-1 on h1 was removed"));
+    assert!(
+        plan.data_losses["db"][0]
+            .starts_with("the volume at /data of shop_db.h1.1 on h1 was removed")
+    );
     assert_eq!(cluster.running("db")[0].volumes["/data"], "anonymous2");
 }
 

@@ -119,5 +119,5 @@ fn step(step: &Step) -> Option<String> {
 }
 
 fn named(container: &Container) -> String {
-    format!("{} on {}", container.name, container.node)
+    format!("{} on {}", container.replica(), container.node)
 }

@@ -44,7 +44,7 @@ fn check_standbys(observed: &Observed<'_>) -> Result<(), Failure> {
         if let Some(standby) =
             standbys.iter().find(|standby| runs(standby) && data::uses(standby, mount))
         {
-            let name = &standby.name;
+            let name = standby.replica();
             let node = &standby.node;
             let command = service.command();
             return Err(Failure::new(format!("{key} would be a second writer to {mount}"))

@@ -86,19 +86,17 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Waits until a container's host has seen what this node knows now. Unlike [`Self::settle`],
-    /// it fails if that host lags or is down.
-    pub(super) async fn confirm_restrictions(&self, container: &Container) -> Result<(), Failure> {
-        let settle = async || self.retry(|| self.agent.settle_node(&container.node)).await;
-        confirm("traffic restrictions", container, settle).await
+    /// Waits until `node`, the host of the container `name`, has seen what this node knows now.
+    /// Unlike [`Self::settle`], it fails if that host lags or is down.
+    pub(super) async fn confirm_restrictions(&self, name: &str, node: &str) -> Result<(), Failure> {
+        let settle = async || self.retry(|| self.agent.settle_node(node)).await;
+        confirm("traffic restrictions", name, node, settle).await
     }
 
     /// As [`Self::confirm_restrictions`], for the project's records on `node`.
     pub(super) async fn confirm_records(&self, node: &str) -> Result<(), Failure> {
-        let subject =
-            Container { name: self.project.into(), node: node.into(), ..Container::default() };
-        confirm("records", &subject, async || self.retry(|| self.agent.settle_node(node)).await)
-            .await
+        let settle = async || self.retry(|| self.agent.settle_node(node)).await;
+        confirm("records", self.project, node, settle).await
     }
 
     /// Settles, and then waits for the proxies to use what they have read, and for at least
@@ -151,7 +149,7 @@ impl<'a> Cluster<'a> {
     ) -> Result<(), Failure> {
         let name = self.full_name(&container.service);
         let request = DrainRequest { undo: !draining };
-        confirm("drain state", container, async || {
+        confirm("drain state", &container.replica(), &container.node, async || {
             let (own, _) = self.backends(container).await?;
             let Some(backend) = own.iter().find(|backend| backend.draining != draining) else {
                 return Ok(true);
@@ -166,8 +164,8 @@ impl<'a> Cluster<'a> {
 
     /// Waits until no host has a removed container as a backend.
     pub(super) async fn await_removal(&self, container: &Container) -> Result<(), Failure> {
-        confirm("removal", container, async || Ok(self.backends(container).await?.0.is_empty()))
-            .await?;
+        let is_gone = async || Ok(self.backends(container).await?.0.is_empty());
+        confirm("removal", &container.replica(), &container.node, is_gone).await?;
         self.settle().await
     }
 
@@ -292,10 +290,11 @@ pub(super) fn is_backend_of(backend: &Backend, container: &Container) -> bool {
         && backend.container.as_ref().is_some_and(|id| container.id.starts_with(id.as_str()))
 }
 
-/// Polls `is_confirmed` until the agent of a container has confirmed `what`, for a limited time.
+/// Polls `is_confirmed` until the agent on `node` has confirmed `what` of `name`, for a limited time.
 async fn confirm(
     what: &str,
-    Container { name, node, .. }: &Container,
+    name: &str,
+    node: &str,
     is_confirmed: impl AsyncFn() -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
     let began = Instant::now();

@@ -92,7 +92,17 @@ async fn remove_all(
         .retain(|name| existing.iter().any(|network| network.name.eq_ignore_ascii_case(name)));
     let mut record =
         Project { name: request.project.clone(), dialect: state.dialect, releases: state.releases };
-    let absent_managers = ReleaseStore(&fleet).absent_managers();
+    let (dockerless, absent_managers): (Vec<_>, Vec<_>) = ReleaseStore(&fleet)
+        .absent_managers()
+        .into_iter()
+        .partition(|manager| fleet.dockerless.contains(*manager));
+    if !record.releases.is_empty() && !dockerless.is_empty() {
+        output.notice(&format!(
+            "if Docker has ever run on {}, the saved releases may stay there; to delete them, start \
+             it and run this command again",
+            some_of(&dockerless)
+        ));
+    }
     let keeps_releases = !record.releases.is_empty() && !absent_managers.is_empty();
     let holders = if keeps_releases { &absent_managers[..] } else { &[] };
     for deployment in &mut state.deployments {
@@ -230,8 +240,8 @@ fn print_plan(
     disposal: Disposal<'_>,
     output: Output<'_>,
 ) {
-    for container @ Container { service, name, node, .. } in waves.iter().flatten() {
-        output.answer(&format!("{service}: remove {name} on {node}"));
+    for container @ Container { service, node, .. } in waves.iter().flatten() {
+        output.answer(&format!("{service}: remove {} on {node}", container.replica()));
         print_deleted_volumes(container, disposal, output);
     }
     for name in &request.services {

@@ -51,7 +51,7 @@ async fn exec_in_replica(
     let mut wanted = records.nodes();
     wanted.retain(|name| nodes.iter().any(|node| node.name == *name));
     // A copy on another node than the pinned one has other data.
-    if let Some(pinned) = records.pinned_node().filter(|_| target.node.is_none()) {
+    if let Some(pinned) = records.pinned_node().filter(|_| !target.is_explicit()) {
         wanted.retain(|name| *name == pinned);
     }
     let (fleet, listings) = read_hosts(cluster, &wanted, &target.ssh).await?;
@@ -59,6 +59,7 @@ async fn exec_in_replica(
     let running = listings.values().flatten().filter(|container| {
         container.service.eq_ignore_ascii_case(&target.service)
             && container.state == State::Running
+            && target.replica.as_ref().is_none_or(|replica| container.is_selected_by(replica))
             && (target.node.is_some() || !records.has_replaced(&container.node, &container.id))
     });
     let best = running.min_by_key(|container| {
@@ -82,7 +83,7 @@ async fn exec_in_replica(
     let shell = &fleet.host(&container.node)?.shell;
     let exec = HostOperation::Exec { arguments: strings(arguments) };
     shell.attach(&exec, options.terminal).await.map_err(failed(
-        format!("the command in {} on {} was interrupted", container.name, container.node),
+        format!("the command in {} on {} was interrupted", container.replica(), container.node),
         "it may still run there; check its effect before you repeat it",
     ))
 }

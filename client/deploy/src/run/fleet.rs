@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
+use api::text::some_of;
 use api::types::{NodeState, ProjectState, ServiceDetail, WaitRequest};
 use gossip::Level;
 
 use super::cluster::{Cluster, is_backend_of};
 use super::definitions::is_held;
+use super::dockerless;
 use super::logins::Logins;
 use crate::concurrent::join_all;
 use crate::host::lease::{Leases, leases};
@@ -32,6 +34,8 @@ pub(super) struct Fleet {
     pub(super) hosts: Vec<Host>,
     /// The error of each host that is up but cannot be used.
     pub(super) unusable: BTreeMap<String, Failure>,
+    /// The members without Docker. No login to them is tried.
+    pub(super) dockerless: BTreeSet<String>,
     /// The nodes of `--skip-host` that are not down.
     skipped: Vec<String>,
     /// A notice for each host whose Docker daemon could not be confirmed.
@@ -71,7 +75,15 @@ impl Fleet {
             "down".clone_into(&mut node.state);
             skipped.push(node.name.clone());
         }
-        let up = Vec::from_iter(nodes.iter().filter(|node| !is_down(node)));
+        let dockerless = if is_local_only {
+            BTreeSet::new()
+        } else {
+            Box::pin(dockerless::find(cluster, &nodes, is_down)).await?
+        };
+        skipped.retain(|node| !dockerless.contains(node));
+        // Some commands need this host's Docker, and then report why it fails.
+        let is_host = |node: &&api::types::Node| node.this || !dockerless.contains(&node.name);
+        let up = Vec::from_iter(nodes.iter().filter(is_host).filter(|node| !is_down(node)));
         let connector = Connector::new(cluster.dialer.clone());
         let Logins { hosts, unusable, unconfirmed } =
             Logins::open(cluster, &connector, &up, &ssh).await;
@@ -79,6 +91,7 @@ impl Fleet {
             nodes,
             hosts,
             unusable,
+            dockerless,
             skipped,
             unconfirmed,
             connector,
@@ -122,6 +135,7 @@ impl Fleet {
             nodes: self.nodes.clone(),
             hosts: hosts.collect(),
             unusable: self.unusable.clone(),
+            dockerless: self.dockerless.clone(),
             skipped: self.skipped.clone(),
             unconfirmed: self.unconfirmed.clone(),
             connector: self.connector.clone(),
@@ -162,6 +176,14 @@ impl Fleet {
         output: Output<'_>,
     ) -> Result<(), Failure> {
         self.unconfirmed.iter().for_each(|notice| output.notice(notice));
+        let is_left_out = |node: &&String| !self.unusable.contains_key(*node) && self.is_up(node);
+        let left_out = Vec::from_iter(self.dockerless.iter().filter(is_left_out));
+        if !left_out.is_empty() {
+            output.notice(&format!(
+                "no Docker runs on {}, so no container is placed there",
+                some_of(&left_out)
+            ));
+        }
         for node in self.skipped.iter().filter(|node| is_needed(node)) {
             output.notice(&format!(
                 "{node} is skipped and counts as down, but its containers may still run: those \
@@ -205,8 +227,13 @@ impl Fleet {
 
     pub(super) fn host(&self, node: &str) -> Result<&Host, Failure> {
         let found = self.hosts.iter().find(|host| host.name == node);
-        let absent = || Failure::new(format!("{node} is {}", self.absence(node)));
-        found.ok_or_else(|| absent().hint("overlayd node ls"))
+        found.ok_or_else(|| {
+            if self.dockerless.contains(node) {
+                Failure::new(format!("no Docker runs on {node}")).hint("start Docker there")
+            } else {
+                Failure::new(format!("{node} is {}", self.absence(node))).hint("overlayd node ls")
+            }
+        })
     }
 
     /// Why there is no connection to `node`.
@@ -221,6 +248,21 @@ impl Fleet {
         } else {
             Absence::Down
         }
+    }
+
+    fn is_up(&self, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.name == name && !is_down(node))
+    }
+
+    /// The members other than those without Docker.
+    pub(super) fn docker_nodes(&self) -> impl Iterator<Item = &api::types::Node> {
+        self.nodes.iter().filter(|node| !self.dockerless.contains(&node.name))
+    }
+
+    /// Records which members have no Docker, for the time when they are down.
+    pub(super) async fn record_dockerless(&self, cluster: &Cluster<'_>) {
+        let works = |node: &str| self.host(node).is_ok();
+        dockerless::update_labels(cluster, &self.nodes, &self.dockerless, works).await;
     }
 
     pub(super) fn local_first(&self) -> Vec<&Host> {
@@ -283,6 +325,7 @@ impl Fleet {
                 manager: node.is_manager(),
                 drained: node.drained,
                 labels: node.labels.clone(),
+                lacks_docker: self.dockerless.contains(&node.name),
                 inventory: inventories.remove(&node.name),
                 absence: self.absence(&node.name),
                 ..Node::default()

@@ -28,20 +28,22 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Prints log lines behind a column of node names, which widens when a node joins.
 pub(super) struct Printer<'a> {
     output: Output<'a>,
+    project: &'a str,
     has_timestamps: bool,
     width: Cell<usize>,
 }
 
 impl<'a> Printer<'a> {
-    pub(super) fn new(output: Output<'a>, has_timestamps: bool) -> Self {
-        Self { output, has_timestamps, width: Cell::new(0) }
+    pub(super) fn new(output: Output<'a>, project: &'a str, has_timestamps: bool) -> Self {
+        Self { output, project, has_timestamps, width: Cell::new(0) }
     }
 
     pub(super) fn make_room(&self, node: &str) {
         self.width.set(self.width.get().max(node.len()));
     }
 
-    pub(super) fn print(&self, node: &str, LogLine { name, time, text, .. }: &LogLine) {
+    pub(super) fn print(&self, node: &str, line @ LogLine { time, text, .. }: &LogLine) {
+        let name = line.writer(self.project, node);
         let width = self.width.get();
         self.output.answer(&match time.as_ref().filter(|_| self.has_timestamps) {
             Some(time) => format!("{node:<width$} {name} | {time} {text}"),

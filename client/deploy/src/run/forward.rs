@@ -4,7 +4,7 @@
 //! the manager role alone gives no access.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 
 use super::cluster::Cluster;
 use super::fleet::{check_names, is_down};
+use super::status::backends::BackendReplicas;
 use super::target::Target;
 use crate::host::link::Connector;
 use crate::host::shell::failed;
@@ -39,6 +40,8 @@ struct Forwarder<'a> {
     /// The endpoint of the last connection. A client's connections often belong together, as
     /// PostgreSQL's cancel requests do.
     current: RefCell<String>,
+    /// The replicas, as they were when the service had the backends with these IDs.
+    replicas: Mutex<(BTreeSet<String>, Rc<BackendReplicas>)>,
 }
 
 /// Listens on `local_port` of 127.0.0.1, prints that address, and forwards each connection to `port`
@@ -56,8 +59,9 @@ pub async fn forward(
     check_names(&target.ssh, &client.nodes().await?)?;
     let cluster = Cluster::new(client, &target.project, output);
     let connector = Connector::new(cluster.dialer.clone());
-    let (tunnels, current) = Default::default();
-    let forwarder = Forwarder { client, cluster, target, port, connector, tunnels, current };
+    let (tunnels, current, replicas) = Default::default();
+    let forwarder =
+        Forwarder { client, cluster, target, port, connector, tunnels, current, replicas };
     supervise(output, forwarder.serve(local_port)).await
 }
 
@@ -98,7 +102,7 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Chooses the replica for a new connection. One that gets no traffic may have stale data, so
-    /// only `--node` selects it.
+    /// only `--node` or its name selects it.
     async fn choose(&self) -> Result<(Backend, Node), Failure> {
         let Self { cluster, target, port, .. } = self;
         let Some(detail) = cluster.service(&target.service).await? else {
@@ -108,19 +112,43 @@ impl<'a> Forwarder<'a> {
         };
         let mut nodes = target.select(cluster.retry(|| cluster.agent.nodes()).await?)?;
         nodes.retain(|node| !is_down(node) && !target.ssh.skipped.contains(&node.name));
-        let candidates = detail.serving.into_iter().filter_map(|backend| {
+        let mut backends = detail.serving;
+        let replicas = self.replicas(&backends).await?;
+        if let Some(selector) = &target.replica {
+            backends.retain(|backend| replicas.is_selected(backend, selector));
+        }
+        let candidates = backends.into_iter().filter_map(|backend| {
             let node = nodes.iter().find(|node| node.name == backend.node)?;
-            (backend.ready || target.node.is_some()).then_some((backend, node))
+            (backend.ready || target.is_explicit()).then_some((backend, node))
         });
         let best = candidates.max_by_key(|(backend, node)| {
             (backend.ready, backend.id == *self.current.borrow(), node.this)
         });
         let (backend, node) = best.ok_or_else(|| target.has_no("ready replica"))?;
         if self.current.replace(backend.id.clone()) != backend.id {
-            let Backend { name, node, .. } = &backend;
+            let name = replicas.name(&backend).map_or(backend.name.clone(), |own| own.to_string());
+            let node = &backend.node;
             cluster.output.explain(&format!("forwarding to port {port} of {name} on {node}"));
         }
         Ok((backend, node.clone()))
+    }
+
+    /// The replicas of the service's `backends`. They are read again when those have changed.
+    async fn replicas(&self, backends: &[Backend]) -> Result<Rc<BackendReplicas>, Failure> {
+        let Target { project, service, replica, .. } = self.target;
+        let mut ssh = self.target.ssh.clone();
+        // A name that is only printed is not worth a login.
+        if replica.is_none() {
+            ssh.skipped.extend(backends.iter().map(|backend| backend.node.clone()));
+        }
+        let mut known = self.replicas.lock().await;
+        let ids = BTreeSet::from_iter(backends.iter().map(|backend| backend.id.clone()));
+        if known.0 != ids {
+            let read =
+                BackendReplicas::read(self.client, project, service, &ssh, self.cluster.output);
+            *known = (ids, Rc::new(Box::pin(read).await?));
+        }
+        Ok(known.1.clone())
     }
 
     /// Returns the tunnel to a node, or `None` for the agent's own.

@@ -97,6 +97,9 @@ async fn connect(cluster: &Cluster<'_>, node: &Node, ssh: &SshOptions) -> Result
     let is_needed = |other: &Node| other.is_manager() || other.id == node.id;
     let mut fleet = Fleet::connect_some(cluster, ssh, is_needed).await?;
     fleet.hosts.iter_mut().for_each(|host| host.is_manager &= host.name != node.name);
+    if fleet.dockerless.contains(&node.name) {
+        fleet.host(&node.name)?;
+    }
     fleet.unusable.remove(&node.name).map_or(Ok(fleet), Err)
 }
 

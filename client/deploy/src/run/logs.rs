@@ -16,6 +16,7 @@ use crate::concurrent::join_all;
 use crate::host::lease::with_leases;
 use crate::host::logs::{LogQuery, LogStream};
 use crate::host::{Host, LogPosition, SshOptions};
+use crate::model::{ReplicaSelector, ServiceName};
 use crate::output::Output;
 
 /// How long one host's earlier lines may keep `--follow` from the other hosts' lines, in all.
@@ -26,7 +27,7 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct LogOptions {
     /// How to reach the other hosts.
     pub ssh: SshOptions,
-    /// The services to show. An empty list selects all.
+    /// The keys of the services to show, or the names of replicas. An empty list selects all.
     pub services: Vec<String>,
     /// Whether to keep printing new lines.
     pub follow: bool,
@@ -65,21 +66,18 @@ async fn print_logs(
     let cluster = Cluster::new(client, project, output);
     let fleet = Fleet::connect(&cluster, Some(&options.ssh)).await?;
     let warn = |failure: &Failure| output.warn(failure);
-    fleet.unusable.values().for_each(warn);
-    for node in
-        fleet.nodes.iter().filter(|node| is_down(node) && !options.ssh.skipped.contains(&node.name))
-    {
-        warn(&Failure::new(format!(
-            "{} is {}, so its logs are missing",
-            node.name,
-            fleet.absence(&node.name)
-        )));
+    for node in fleet.docker_nodes().filter(|node| !options.ssh.skipped.contains(&node.name)) {
+        if is_down(node) {
+            let absence = fleet.absence(&node.name);
+            warn(&Failure::new(format!("{} is {absence}, so its logs are missing", node.name)));
+        }
+        fleet.unusable.get(&node.name).into_iter().for_each(warn);
     }
-    let (hosts, services) = find_logs(&cluster, &fleet, options).await?;
+    let Sources { hosts, services, replicas } = find_logs(&cluster, &fleet, options).await?;
     let [since, until] = [options.since, options.until]
         .map(|time| time.map(|time| humantime::format_rfc3339_nanos(time).to_string()));
-    let query = &LogQuery { services, tail: options.tail, since, until };
-    let printer = Printer::new(output, options.timestamps);
+    let query = &LogQuery { services, replicas, tail: options.tail, since, until };
+    let printer = Printer::new(output, project, options.timestamps);
     if options.follow {
         fleet.nodes.iter().for_each(|node| printer.make_room(&node.name));
     } else {
@@ -105,42 +103,82 @@ async fn print_logs(
     }
 }
 
-/// Returns the hosts that have logs of the project, and the named services as the hosts spell them.
+/// Where the requested logs are.
+struct Sources<'a> {
+    /// The hosts that have logs of the project.
+    hosts: Vec<&'a Host>,
+    /// The services that the arguments name, as the hosts spell them.
+    services: Vec<String>,
+    /// See [`LogQuery::replicas`].
+    replicas: BTreeMap<String, Vec<ReplicaSelector>>,
+}
+
 async fn find_logs<'a>(
     cluster: &Cluster<'_>,
     fleet: &'a Fleet,
     options: &LogOptions,
-) -> Result<(Vec<&'a Host>, Vec<String>), Failure> {
+) -> Result<Sources<'a>, Failure> {
     let listings = fleet.hosts.iter().map(async |host| {
         if options.previous {
-            host.services_with_saved_logs().await
-        } else {
-            Ok(host
-                .all_containers()
-                .await?
-                .into_iter()
-                .map(|container| container.service)
-                .collect())
+            return Ok((host.services_with_saved_logs().await?, Vec::new()));
         }
+        let containers = host.all_containers().await?;
+        let keys = Vec::from_iter(containers.iter().map(|container| container.service.clone()));
+        Ok::<_, Failure>((keys, containers))
     });
     let mut hosts = Vec::new();
     let mut found = BTreeSet::new();
+    let mut containers = Vec::new();
     for (host, listing) in fleet.hosts.iter().zip(join_all(listings).await) {
-        let keys = listing.inspect_err(|failure| cluster.output.warn(failure)).unwrap_or_default();
+        let (keys, listed) =
+            listing.inspect_err(|failure| cluster.output.warn(failure)).unwrap_or_default();
         if !keys.is_empty() {
             hosts.push(host);
         }
         found.extend(keys);
+        containers.extend(listed);
     }
-    let mut names = options.services.iter();
-    let missing = names.find(|name| !found.iter().any(|key| key.eq_ignore_ascii_case(name)));
-    if missing.is_none() && !found.is_empty() {
-        found.retain(|key| options.services.iter().any(|name| name.eq_ignore_ascii_case(key)));
-        return Ok((hosts, Vec::from_iter(found)));
+    if found.is_empty() {
+        return Err(no_logs(cluster, options.services.first(), options.previous).await?);
     }
+    let full_name = |key: &str| format!("{}_{}", cluster.project, ServiceName::new(key));
+    let find_service = |text: &str| {
+        let mut known = found.iter().map(|key| full_name(key));
+        known.find(|name| *name == full_name(text) || name.eq_ignore_ascii_case(text))
+    };
+    let mut whole = BTreeSet::new();
+    let mut replicas: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for text in &options.services {
+        if found.iter().any(|key| key.eq_ignore_ascii_case(text)) {
+            whole.insert(full_name(text));
+            continue;
+        }
+        let parsed = ReplicaSelector::parse(text, find_service).filter(|(_, selector)| {
+            options.previous || containers.iter().any(|own| own.is_selected_by(selector))
+        });
+        let Some((service, selector)) = parsed else {
+            return Err(no_logs(cluster, Some(text), options.previous).await?);
+        };
+        replicas.entry(service).or_default().push(selector);
+    }
+    replicas.retain(|service, _| !whole.contains(service));
+    found.retain(|key| whole.contains(&full_name(key)) || replicas.contains_key(&full_name(key)));
+    Ok(Sources { hosts, services: Vec::from_iter(found), replicas })
+}
+
+/// Describes that the project, or its service or replica `missing`, has no logs.
+async fn no_logs(
+    cluster: &Cluster<'_>,
+    missing: Option<&String>,
+    are_saved: bool,
+) -> Result<Failure, Failure> {
     let project = cluster.project;
-    let (what, hint) = if !options.previous {
-        ("containers", "`overlayd service ls` lists services as PROJECT_SERVICE".to_owned())
+    let (what, hint) = if !are_saved {
+        let hint = format!(
+            "`overlayd service ls` lists services as PROJECT_SERVICE, and `overlayd stack ps \
+             {project}` their replicas"
+        );
+        ("containers", hint)
     } else {
         let state = cluster.retry(|| cluster.agent.project(project)).await?;
         let command = Advice::for_dialect(state.dialect).deploy_and_save;
@@ -153,7 +191,7 @@ async fn find_logs<'a>(
     };
     let service = missing.map(|name| format!("service {name} of ")).unwrap_or_default();
     let message = format!("{service}project {project} has no {what} on the reachable hosts");
-    Err(Failure::new(message).hint(hint))
+    Ok(Failure::new(message).hint(hint))
 }
 
 /// Prints the hosts' lines in time order, and holds only one of each host. Returns how far each was

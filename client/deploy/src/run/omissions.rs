@@ -23,7 +23,8 @@ pub(super) fn notices(project: &Project, world: &World, plan: &Plan) -> Vec<Stri
         let drained = inventories.flat_map(|host| &host.containers).filter(|container| {
             container.draining && container.service == planned.key && planned.steps.is_empty()
         });
-        notices.extend(drained.map(|Container { service, name, node, id, .. }| {
+        notices.extend(drained.map(|container @ Container { service, node, id, .. }| {
+            let name = container.replica();
             format!(
                 "{service}: {name} on {node} is drained and gets no traffic; to end that, run \
                  `overlayd service drain {}_{} {id:.12} --undo`",

@@ -19,7 +19,7 @@ use crate::host::Host;
 use crate::host::lease::with_leases;
 use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
-use crate::model::{Container, Plan, Scope, Service, random_hex};
+use crate::model::{Plan, Scope, Service, random_hex};
 use crate::output::Output;
 use crate::plan::mounts::{self, DroppedSource, MountQueries};
 use crate::plan::one_off::{BusyMounts, OneOffPlan, plan};
@@ -151,9 +151,7 @@ async fn prepare(
     }
     images.upload(cluster, fleet, &project, &Plan::default()).await?;
     images.deliver(&service, fleet, host, output).await?;
-    let planned =
-        Container { name: target.to_string(), node: node.name.clone(), ..Container::default() };
-    cluster.confirm_restrictions(&planned).await?;
+    cluster.confirm_restrictions(&target.to_string(), &node.name).await?;
     let sources = mounts::sources(&placed, &base).into_iter().map(|name| (&node.name, name));
     move_marks::lift_foreign(cluster, &world, &world.moves, sources).await?;
     let cannot = host.cannot(&format!("prepare a container of {target}"));

@@ -95,6 +95,9 @@ impl Prepared {
         let follows_unfinished_move =
             world.moves.pending.is_some() || !world.moves.incomplete.is_empty();
         let deploys = !options.dry_run && options.prepare.is_none();
+        if deploys && !local_only {
+            Box::pin(fleet.record_dockerless(cluster)).await;
+        }
         // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;

@@ -64,7 +64,9 @@ async fn prune(
         fleet.lock().await.map_err(|cause| Failure { message: message.into(), ..cause })?;
     }
     let mut failures = fleet.unusable.clone();
-    let down = fleet.nodes.iter().filter(|node| is_down(node) && !ssh.skipped.contains(&node.name));
+    failures.retain(|node, _| !fleet.dockerless.contains(node));
+    let down =
+        fleet.docker_nodes().filter(|node| is_down(node) && !ssh.skipped.contains(&node.name));
     failures.extend(down.map(|node| {
         (node.name.clone(), Failure::new(format!("the host is {}", fleet.absence(&node.name))))
     }));

@@ -117,7 +117,7 @@ impl<'a> Replica<'a> {
         let site = Site { node, slot, base, files, inherit, owners, run_id, tag, is_standby };
         let file = compose_file(service, &site);
         let mut container = host.create(service, &file, base).await?;
-        // Messages use the fixed name, which the container gets when it starts.
+        // The container gets its fixed name when it starts.
         container.name = service.container_name.clone().unwrap_or(container.name);
         Ok(Self::new(run, service.awaited_kind(), container))
     }
@@ -193,11 +193,12 @@ impl<'a> Replica<'a> {
 
     /// Stops waiting for the exit if the service was only presumed to be a job, and says whether it was.
     fn revise_kind(&self) -> bool {
-        let Container { service, name, .. } = &self.container;
+        let service = &self.container.service;
         let stated = self.run.prepared.project.services.get(service).map(|service| service.kind);
         let is_presumed = self.kind.get() == Kind::Job && stated == Some(Kind::MayExit);
         if is_presumed {
             self.kind.set(Kind::MayExit);
+            let name = self.container.replica();
             self.run.output.explain(&format!(
                 "warning: {name} still runs, so it counts as a server and is no longer awaited; \
                  `mode: replicated-job` marks a job"
@@ -215,7 +216,8 @@ impl<'a> Replica<'a> {
             Lifecycle::Failed => {
                 return Err(Failure::new(format!(
                     "{} on {} has failed",
-                    container.name, container.node
+                    container.replica(),
+                    container.node
                 )));
             }
         };
@@ -356,7 +358,8 @@ impl<'a> Replica<'a> {
     }
 
     async fn fail(&self, reason: &str) -> Failure {
-        let Container { id, name, node, service, .. } = &self.container;
+        let Container { id, node, service, .. } = &self.container;
+        let name = self.container.replica();
         self.lifecycle.set(Lifecycle::Failed);
         if let Ok(host) = self.run.host(&self.container) {
             let log = host.log_tail(id).await;

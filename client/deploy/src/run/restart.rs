@@ -17,7 +17,7 @@ use api::error::Failure;
 use api::text::some_of;
 use api::types::{ApplyRequest, Deployment, RunOperation};
 
-use self::selection::{Group, has_replicas};
+use self::selection::{Group, may_have};
 use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
@@ -30,7 +30,7 @@ use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
-use crate::model::{ByService, Container, ServicePlan, State};
+use crate::model::{ByService, Container, ReplicaSelector, ServicePlan, State};
 use crate::output::{Output, all, wrap};
 
 /// The options of [`restart`].
@@ -38,8 +38,8 @@ use crate::output::{Output, all, wrap};
 pub struct RestartOptions {
     /// How to reach the other hosts.
     pub ssh: SshOptions,
-    /// The services' keys, in the order of their restarts.
-    pub services: Vec<String>,
+    /// The services' keys, in the order of their restarts. Each may select one of its replicas.
+    pub services: Vec<(String, Option<ReplicaSelector>)>,
     /// How long a container may take to become ready.
     pub timeout: Option<Duration>,
 }
@@ -83,7 +83,10 @@ async fn restart_recorded(
     let settings = selection::project(project, &world);
     let prepared = Prepared::without_plan(fleet, settings, world, state.services);
     let Prepared { fleet, world, saved, .. } = &prepared;
-    let is_needed = |node: &str| !ssh.skipped.contains(node) && has_replicas(world, services, node);
+    let is_needed = |node: &str| {
+        !ssh.skipped.contains(node)
+            && services.iter().any(|(name, replica)| may_have(world, name, replica.as_ref(), node))
+    };
     fleet.require(is_needed, output)?;
     let groups = selection::groups(world, saved, services, Advice::for_dialect(state.dialect))?;
 
@@ -95,7 +98,11 @@ async fn restart_recorded(
     let request = ApplyRequest { project: project.into(), ports_later: true, ..Default::default() };
     let definitions = Some(Definitions::new(cluster, &request, saved));
     let run = &Run::new(cluster, &prepared, definitions, BTreeMap::new(), *timeout);
-    let names = some_of(&Vec::from_iter(services.iter().map(|name| format!("{project}_{name}"))));
+    let names = services.iter().map(|(name, replica)| match replica {
+        Some(replica) => replica.to_string(),
+        None => format!("{project}_{name}"),
+    });
+    let names = some_of(&Vec::from_iter(names));
     let restart = Restart { run, records: world.deployments.clone().into() };
     Box::pin(restart.execute(&groups)).await.map_err(|cause| {
         let hint = "correct the cause, and run the command again";

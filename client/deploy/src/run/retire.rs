@@ -54,7 +54,7 @@ pub(crate) async fn clear(
             && container.label(MODE_LABEL).is_some_and(|mode| mode != "global")
     };
     if let Some(needed) = containers.iter().find(|container| is_needed(container)) {
-        return Err(Failure::new(format!("{} still runs on {node}", needed.name))
+        return Err(Failure::new(format!("{} still runs on {node}", needed.replica()))
             .hint("wait for it if it is a job, and run this command again"));
     }
     if containers.iter().any(|container| container.state == State::Running) {

@@ -1,5 +1,6 @@
 //! Reads what a project runs, for `overlayd stack services` and `stack ps`. It takes no lock.
 
+pub(crate) mod backends;
 mod describe;
 mod jobs;
 mod records;

@@ -28,7 +28,8 @@ pub(super) async fn report_containers(run: &Run<'_>) {
             output.explain(&format!("{key}: no container runs"));
         }
         for container in own {
-            let Container { name, node, version, .. } = container;
+            let Container { node, version, .. } = container;
+            let name = container.replica();
             let age = if wanted.is_some() && version.as_ref() == wanted { "new" } else { "old" };
             let problem = match container.condition() {
                 Condition::Working => "",

@@ -7,6 +7,7 @@ use api::types::Node;
 use codes::ErrorCode;
 
 use crate::host::SshOptions;
+use crate::model::ReplicaSelector;
 
 /// The replicas of a service, on one node or on all.
 #[derive(Clone, Debug)]
@@ -15,6 +16,8 @@ pub struct Target {
     pub project: String,
     /// The service's name within the project, in lower case.
     pub service: String,
+    /// The replica, if the argument names one.
+    pub replica: Option<ReplicaSelector>,
     /// A node's name, or a prefix of its ID.
     pub node: Option<String>,
     /// How to reach the other hosts.
@@ -41,11 +44,17 @@ impl Target {
         Err(failure.hint("use a name or an ID from `overlayd node ls`"))
     }
 
+    /// Whether the user has chosen a node or a replica, which then need not get traffic.
+    pub(super) fn is_explicit(&self) -> bool {
+        self.node.is_some() || self.replica.is_some()
+    }
+
     /// Reports that there is no suitable replica.
     pub(super) fn has_no(&self, replica: &str) -> Failure {
         let place = self.node.as_deref().unwrap_or("a reachable host");
-        Failure::new(format!("{self} has no {replica} on {place}")).hint(format!(
-            "`overlayd stack ps {}` lists the replicas, and --node selects one",
+        let name = self.replica.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
+        Failure::new(format!("{self} has no {replica}{name} on {place}")).hint(format!(
+            "`overlayd stack ps {}` lists the replicas; select one by its name, or with --node",
             self.project
         ))
     }

@@ -378,7 +378,10 @@ impl<'a> Update<'a> {
         let Service { key, overlay_networks, .. } = self.service;
         match (&self.run.definitions, task.replica()) {
             (Some(all), Some(new)) if new.is_pending() && all.restricts(key, overlay_networks) => {
-                self.run.cluster.confirm_restrictions(&new.container).await
+                self.run
+                    .cluster
+                    .confirm_restrictions(&new.container.replica(), &new.container.node)
+                    .await
             }
             _ => Ok(()),
         }

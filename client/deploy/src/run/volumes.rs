@@ -60,12 +60,12 @@ pub async fn list_volumes(
     let list = async {
         let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
         let listings =
-            join_all(fleet.nodes.iter().map(async |node| match fleet.unusable.get(&node.name) {
+            join_all(fleet.docker_nodes().map(async |node| match fleet.unusable.get(&node.name) {
                 Some(failure) => Err(failure.clone()),
                 None => fleet.host(&node.name)?.volumes().await,
             }));
         let mut rows = Vec::new();
-        for (node, listing) in fleet.nodes.iter().zip(listings.await) {
+        for (node, listing) in fleet.docker_nodes().zip(listings.await) {
             let node = &node.name;
             let volumes = match listing {
                 Ok(volumes) => volumes,

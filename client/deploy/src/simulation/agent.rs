@@ -9,9 +9,9 @@ use api::client::ClientError;
 use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, DataMoves, Deployment, DockerDaemon, Done,
-    DrainRequest, FailoverStatus, MoveRequest, Network, NetworkUpdate, Node, Policy, Project,
-    ProjectState, RemoveRequest, RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState,
-    StandbyStatus, WaitRequest,
+    DrainRequest, FailoverStatus, MoveRequest, Network, NetworkUpdate, Node, NodeLabelsRequest,
+    Policy, Project, ProjectState, RemoveRequest, RunHistory, ServiceDetail, ServiceRequest,
+    Standby, StandbyState, StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -80,11 +80,23 @@ impl Agent for World {
                     "id": name, "name": name, "this": *name == state.local, "role": role,
                     "state": liveness, "address": format!("192.0.2.{}:7946", &name[1..]),
                     "drained": state.drained.contains(name), "admitted": "token", "level": state.level,
+                    "labels": state.labels.get(*name).cloned().unwrap_or_default(),
                 }))
             });
             Ok(nodes.collect())
         })
         .await
+    }
+
+    async fn label_node(&self, node: &str, request: &NodeLabelsRequest) -> Answer<Node> {
+        self.request(format!("label {node}"), |state| {
+            let labels = state.labels.entry(node.to_owned()).or_default();
+            labels.retain(|key, _| !request.remove.contains(key));
+            labels.extend(request.add.clone());
+            Ok(())
+        })
+        .await?;
+        Ok(self.nodes().await?.into_iter().find(|own| own.id == node).expect("a member"))
     }
 
     async fn level(&self) -> Answer<Option<u16>> {
@@ -329,7 +341,10 @@ impl Agent for World {
             shared_directory,
             ..DockerDaemon::default()
         };
-        self.request(format!("read the daemon of {node}"), |_| Ok(daemon)).await
+        self.request(format!("read the daemon of {node}"), |state| {
+            Ok(if state.without_docker.contains(node) { DockerDaemon::default() } else { daemon })
+        })
+        .await
     }
 
     async fn update_network(&self, name: &str, _: &NetworkUpdate) -> Answer<Done> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::compose::SERVICE;
+use api::compose::{PROJECT, SERVICE};
 use serde_json::Value;
 
 use super::call::Call;
@@ -48,6 +48,7 @@ pub(super) fn create(
         ..Spec::default()
     };
     let labels = [
+        (PROJECT, project.to_owned()),
         (SERVICE, key.to_owned()),
         (NUMBER_LABEL, number.to_string()),
         ("com.docker.compose.project.working_dir", base.to_owned()),

@@ -97,6 +97,15 @@ impl Container {
         self.id[..12].to_owned()
     }
 
+    /// The name by which the output must call it.
+    pub(super) fn replica(&self, node: &str) -> String {
+        let label = |key| self.spec.labels.get(key).map_or("", String::as_str);
+        let service = &format!("{}_{}", label(api::compose::PROJECT), self.service());
+        let slot = label(crate::model::SLOT_LABEL).parse().ok();
+        let name = crate::ReplicaName { service, slot, is_standby: self.is_standby(), node };
+        name.unique(label(crate::model::MODE_LABEL), &self.id)
+    }
+
     pub(super) fn is_standby(&self) -> bool {
         self.spec.labels.contains_key(STANDBY)
     }

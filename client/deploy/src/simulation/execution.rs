@@ -34,8 +34,8 @@ use crate::run::restart::restart_services;
 use crate::run::up::deploy;
 use crate::run::{one_off, removal, retire, secrets};
 use crate::{
-    CreateOptions, MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ResolveImage,
-    RestartOptions, SshOptions, StoredObject, Target, UpOptions,
+    CreateOptions, MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ReplicaSelector,
+    ResolveImage, RestartOptions, SshOptions, StoredObject, Target, UpOptions,
 };
 
 /// The longest that a command may take, whatever its fault.
@@ -217,7 +217,15 @@ async fn execute(
         }
         Command::Remove => return remove_project(cluster, None, removal, &ssh).await,
         Command::Restart => {
-            let services = Vec::from_iter(input.stack.startup.deploy.keys().next_back().cloned());
+            let services = Vec::from_iter(
+                input.stack.startup.deploy.keys().next_back().map(|key| (key.clone(), None)),
+            );
+            return restart_services(cluster, &RestartOptions { ssh, services, timeout: None })
+                .await;
+        }
+        Command::RestartReplica(name) => {
+            let parsed = ReplicaSelector::parse(name, |_| Some("shop_web"));
+            let services = vec![(web, parsed.map(|(_, selector)| selector))];
             return restart_services(cluster, &RestartOptions { ssh, services, timeout: None })
                 .await;
         }
@@ -242,10 +250,17 @@ async fn execute(
                 ..MoveOptions::default()
             })
         }
+        Command::MoveDataFrom(key, from, to) => Operation::MoveData(MoveOptions {
+            subject: format!("shop_{key}"),
+            from: Some(from.into()),
+            to: to.into(),
+            adopts: false,
+        }),
         Command::RunOneOff(key) => {
             let target = Target {
                 project: input.stack.project.clone(),
                 service: key.into(),
+                replica: None,
                 node: None,
                 ssh,
             };

@@ -164,7 +164,8 @@ pub(super) fn serving_differences(
                 owner.is_active(now) && owner.started <= container.started
             })
         });
-        let has_notice = output.contains(&format!("notice: {key}: {name} on {node} is drained"));
+        let replica = container.replica(node);
+        let has_notice = output.contains(&format!("notice: {key}: {replica} on {node} is drained"));
         if container.page() != file.page(key) {
             found.push(format!("{name} on {node} runs version {}", container.page()));
         } else if !is_sidecar && !has_notice && !state.hosts.keys().all(gets_traffic) {
@@ -274,10 +275,9 @@ pub(super) fn unreported(before: &State, outcome: &Outcome, file: &File) -> Vec<
         outcome.state.containers().filter(|(_, container)| container.is_active(now))
     {
         let key = container.service();
-        let name = &container.name;
+        let name = container.replica(node);
         let after = versions(&outcome.state, key);
         let is_new = container.page() == file.page(key);
-        let name = name.split("-replaced-").next().unwrap_or_default();
         let line =
             format!("{key} on {node}: {name} runs the {}", if is_new { "new" } else { "old" });
         let is_plain = after.len() == 1 && after == versions(before, key);

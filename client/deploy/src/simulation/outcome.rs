@@ -20,6 +20,8 @@ pub(super) enum Command {
     Remove,
     /// `service restart` of the file's last service.
     Restart,
+    /// `service restart` of this replica of `web`.
+    RestartReplica(&'static str),
     Rollback(Option<u32>),
     /// `service scale` of `web`.
     Scale,
@@ -38,6 +40,8 @@ pub(super) enum Command {
     VacateNode(&'static str),
     /// `volume move` of this service to this node.
     MoveData(&'static str, &'static str),
+    /// `volume move` of this service, from the first node to the second.
+    MoveDataFrom(&'static str, &'static str, &'static str),
     /// As [`Command::MoveData`], with `--adopt`.
     AdoptData(&'static str, &'static str),
     /// The part of `node retire` that follows the drain.

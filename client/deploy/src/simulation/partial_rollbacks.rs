@@ -128,7 +128,8 @@ fn a_rollback_after_a_killed_run_downgrades_only_a_database_that_was_never_healt
 
         // It has passed a check before it failed one.
         state.docker("h1").containers[1].was_healthy = true;
-        let failed = fails(&state, Command::Up, &second, &["restored shop-db-2"]).await;
+        let restored = format!("restored {}", state.hosts["h1"].containers[1].replica("h1"));
+        let failed = fails(&state, Command::Up, &second, &[&restored]).await;
         // The replacement starts, and then the unhealthy container again.
         assert_eq!(openers(&failed.state), ["10", "11", "11", "11"], "{}", failed.output);
     });

@@ -15,7 +15,10 @@ use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Action<'a>> {
     use HostOperation::*;
     match operation {
-        Preflight => vec![Action::new("Preflight", |call, _| {
+        Preflight => vec![Action::new("Preflight", |call, state| {
+            if state.without_docker.contains(call.node) {
+                return Err("Cannot connect to the Docker daemon".into());
+            }
             Ok(lines(["0", "root", call.node, "x86_64", "/root"]))
         })],
         FindCompose { compose } => {

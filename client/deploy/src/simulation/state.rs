@@ -113,6 +113,10 @@ pub(super) struct State {
     pub(super) down: BTreeSet<&'static str>,
     /// The state with which the agent lists them.
     pub(super) down_liveness: &'static str,
+    /// The nodes whose agents are up, but on which no Docker runs.
+    pub(super) without_docker: BTreeSet<&'static str>,
+    /// The labels by node.
+    pub(super) labels: BTreeMap<String, BTreeMap<String, String>>,
     /// The drained nodes. Their backends get no traffic.
     pub(super) drained: BTreeSet<&'static str>,
     /// The recorded runs. A run that changes nothing else writes them too.
@@ -145,6 +149,8 @@ impl State {
             is_dry_run: false,
             down: BTreeSet::new(),
             down_liveness: "down",
+            without_docker: BTreeSet::new(),
+            labels: BTreeMap::new(),
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
             other_runs: BTreeMap::new(),

@@ -201,7 +201,8 @@ fn broken_host(lab: &Lab) -> Result<()> {
     let (fleet, stack) = (Fleet::start(lab)?, format!("{COUNTERS}{PAGES}"));
     fleet.up(&stack)?.ok()?;
     let counted = |output: &str| -> Vec<String> {
-        let lines = output.lines().filter_map(|line| line.strip_prefix("h2 counter-1 | line "));
+        let lines =
+            output.lines().filter_map(|line| line.strip_prefix("h2 shop_counter.h2 | line "));
         lines.map(|number| format!("line {number}")).collect()
     };
     let grows = |logs: &mut Job| {

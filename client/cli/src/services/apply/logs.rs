@@ -11,14 +11,14 @@ use tokio::sync::Notify;
 
 use super::files::FileArgs;
 use crate::services::hosts::{SshArgs, printer};
-use crate::services::lookup::{StackService, resolve_service};
+use crate::services::lookup::{StackService, find_replica, resolve_replica};
 use crate::terminal::output::Io;
 use crate::terminal::values::{check_period, parse_time};
 
 /// Arguments of `overlayd logs`.
 #[derive(Debug, clap::Args)]
 pub struct LogsArgs {
-    /// Services to show [default: all]
+    /// Services or replicas to show [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub struct LogsArgs {
 /// Arguments of `overlayd service logs`.
 #[derive(Debug, clap::Args)]
 pub struct ServiceLogsArgs {
-    /// Service name, full name (PROJECT_NAME) or ID
+    /// Service name, full name (PROJECT_NAME) or ID, or a replica's name from `stack ps`
     service: String,
     /// Keep printing new lines
     #[arg(short, long)]
@@ -99,7 +99,11 @@ pub(crate) async fn for_project(
 ) -> anyhow::Result<u8> {
     let LogsArgs { services, mut files, follow, lines } = args;
     check_log_files(&files.files)?;
-    let project = match files.project.clone() {
+    let stated = match (&files.project, services.first()) {
+        (None, Some(first)) if files.files.is_empty() => project_of_replica(client, first).await,
+        (stated, _) => stated.clone(),
+    };
+    let project = match stated {
         Some(project) => project.to_lowercase(),
         None => match files.read_leniently(client).await?.report(io)? {
             Some(stack) => stack.project,
@@ -109,17 +113,24 @@ pub(crate) async fn for_project(
     print(client, &project, &lines.into_options(client, services, follow)?, io).await
 }
 
+/// The project of a replica, if `text` is its full name.
+async fn project_of_replica(client: &Client, text: &str) -> Option<String> {
+    let (service, replica) = find_replica(client, text).await.ok()??;
+    replica.to_string().eq_ignore_ascii_case(text).then_some(service.project)
+}
+
 pub(crate) async fn for_service(
     client: &Client,
     args: ServiceLogsArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let found = resolve_service(client, &args.service).await?;
+    let (found, replica) = resolve_replica(client, &args.service).await?;
     if !args.follow && !args.lines.previous && is_scaled_to_zero(client, &found).await? {
         io.explain(&format!("notice: {found} has no replicas\n"))?;
         return Ok(0);
     }
-    let options = args.lines.into_options(client, vec![found.service], args.follow)?;
+    let name = replica.map_or(found.service, |replica| replica.to_string());
+    let options = args.lines.into_options(client, vec![name], args.follow)?;
     print(client, &found.project, &options, io).await
 }
 

@@ -9,6 +9,7 @@ use deploy::{Output, ServiceStatus, SshOptions};
 use super::service_text::{backend_table, standby_table};
 use super::services;
 use super::tasks::{self, TaskArgs};
+use crate::services::backends;
 use crate::services::hosts::{SshArgs, printer};
 use crate::services::lookup::{StackService, resolve_service, swarm_stacks};
 use crate::terminal::output::{Fields, Io, list};
@@ -27,10 +28,14 @@ pub struct PsArgs {
 
 pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let PsArgs { services, tasks, ssh } = args;
+    let ssh = ssh.into_options(client);
     if let [name] = &services[..]
-        && let Some(ServiceDetail { service, serving, .. }) = definition(client, name).await?
+        && let Some(ServiceDetail { service, mut serving, .. }) = definition(client, name).await?
         && let Some(format) = tasks.own_format(service.project.is_some())
     {
+        if !format.json && !format.quiet {
+            backends::rename(client, &service, &mut serving, &ssh).await;
+        }
         let standbys = standby_table(service.failover.as_ref());
         let table = |all: &[Backend]| backend_table(all, tasks.no_trunc) + &standbys;
         format.print(&serving, |backend| &backend.id, table, io)?;
@@ -40,7 +45,6 @@ pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow
         io.answer("\n")?;
     }
     let filters = tasks.filters(client).await?;
-    let ssh = ssh.into_options(client);
     let mut found = Vec::new();
     for name in &services {
         let service = resolve_service(client, name).await?;

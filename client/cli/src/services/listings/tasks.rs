@@ -2,7 +2,7 @@
 
 use api::client::Client;
 use api::error::Failure;
-use deploy::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
+use deploy::{ContainerRole, ContainerState, ContainerStatus, ReplicaName, ServiceStatus};
 use serde::Serialize;
 
 use super::filter::{Filters, parse_filter};
@@ -172,11 +172,9 @@ impl Task<'_> {
 
     fn name(&self, with_ids: bool) -> String {
         let service = self.service.id.as_ref().filter(|_| with_ids).unwrap_or(&self.service.name);
-        match (self.container.role, self.container.slot) {
-            (ContainerRole::Standby, _) => format!("{service}.standby"),
-            (_, Some(slot)) => format!("{service}.{slot}"),
-            (_, None) => format!("{service}.{}", self.node(with_ids)),
-        }
+        let is_standby = self.container.role == ContainerRole::Standby;
+        let node = self.node(with_ids);
+        ReplicaName { service, slot: self.container.slot, is_standby, node }.to_string()
     }
 
     fn node(&self, as_id: bool) -> &str {

@@ -103,7 +103,8 @@ async fn restart(
         }
     };
     let ssh = options.ssh.clone().unwrap_or_default();
-    let restart = RestartOptions { ssh, services: vec![service.clone()], timeout: options.timeout };
+    let restart =
+        RestartOptions { ssh, services: vec![(service.clone(), None)], timeout: options.timeout };
     Box::pin(deploy::restart(client, project, &restart, Output(&print))).await?;
     Ok(0)
 }

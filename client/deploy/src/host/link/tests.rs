@@ -129,10 +129,10 @@ async fn unreachable_host_is_awaited_once() -> io::Result<()> {
 async fn hung_script_is_named_and_given_up() -> io::Result<()> {
     let (shells, printed) = (connect(&Rc::default(), 1).await?, RefCell::new(String::new()));
     let output = Output(&|_, line| printed.borrow_mut().push_str(line));
-    let stop = HostOperation::Stop { id: "abc".into(), name: "shop-db-1".into() };
+    let stop = HostOperation::Stop { id: "abc".into(), name: "shop_db.1".into() };
     let result = supervise(output, shells[0].query(&stop)).await;
     assert!(result.expect_err("it hangs").to_string().starts_with("no response in"));
     let printed = printed.take();
-    assert!(printed.starts_with("stopping shop-db-1 on h2 (10 s)\n"), "{printed}");
+    assert!(printed.starts_with("stopping shop_db.1 on h2 (10 s)\n"), "{printed}");
     Ok(())
 }

@@ -165,7 +165,7 @@ impl Replacement<'_> {
                 report.losses.insert(format!(
                     "{target} was in {old}, which {from} no longer has, so a rollback would start \
                      {} on an empty one; stop that container first, or give the directory its old name",
-                    self.container.name
+                    self.container.replica()
                 ));
             }
             return;

@@ -101,7 +101,7 @@ impl Replica<'_> {
     /// Describes the ports that the container does not listen on yet, if there are any.
     async fn missing_ports(&self, expected: &ExpectedPorts) -> Result<Option<String>, Failure> {
         let container = &self.container;
-        let name = &self.container.name;
+        let name = container.replica();
         let wanted = expected.for_container(container);
         if wanted.is_empty() {
             return Ok(None);

@@ -1,7 +1,6 @@
 //! Decides from containers and records alone what a restart touches, and in which order.
 
 use std::cmp::Reverse;
-use std::slice;
 use std::time::Duration;
 
 use api::compose::DRAIN_MS;
@@ -10,7 +9,7 @@ use api::types::ServiceRequest;
 use serde_json::json;
 
 use crate::advice::Advice;
-use crate::model::{Container, Kind, Project, Service, ServiceName, State, World};
+use crate::model::{Container, Kind, Project, ReplicaSelector, Service, ServiceName, State, World};
 use crate::run::definitions::is_held;
 
 /// The longest drain that a worker's label can ask for.
@@ -28,12 +27,12 @@ pub(super) struct Group<'a> {
 pub(super) fn groups<'a>(
     world: &'a World,
     definitions: &[ServiceRequest],
-    services: &[String],
+    services: &[(String, Option<ReplicaSelector>)],
     advice: &Advice,
 ) -> Result<Vec<Group<'a>>, Failure> {
     let eligible = || world.all_containers().filter(|container| is_eligible(world, container));
     let mut groups = Vec::<Group<'_>>::new();
-    for name in services {
+    for (name, replica) in services {
         let mut own: Vec<_> = eligible().filter(|container| belongs(container, name)).collect();
         if own.is_empty() {
             check_no_update(world, name, advice)?;
@@ -41,6 +40,15 @@ pub(super) fn groups<'a>(
                 "{name} has no container to restart on the reachable hosts"
             ))
             .hint("deploy the stack again to create its replicas; a job is not run again"));
+        }
+        if let Some(replica) = replica {
+            own.retain(|container| container.is_selected_by(replica));
+            if own.is_empty() {
+                return Err(Failure::new(format!(
+                    "there is no replica {replica} to restart on the reachable hosts"
+                ))
+                .hint("`overlayd stack ps` lists the replicas"));
+            }
         }
         own.sort_by_key(|container| {
             let is_held =
@@ -73,12 +81,27 @@ pub(super) fn groups<'a>(
     Ok(groups)
 }
 
-/// Whether the records place replicas of the `services` on `node`.
-pub(super) fn has_replicas(world: &World, services: &[String], node: &str) -> bool {
-    services.iter().any(|name| match world.deployments.get(name) {
+/// Whether `node` may have a container of the service `name` that restarts. A `replica` that a
+/// reachable host has needs no other host.
+pub(super) fn may_have(
+    world: &World,
+    name: &str,
+    replica: Option<&ReplicaSelector>,
+    node: &str,
+) -> bool {
+    let eligible = world.all_containers().filter(|container| is_eligible(world, container));
+    let selected =
+        eligible.filter(|container| replica.is_some_and(|own| container.is_selected_by(own)));
+    let hosts = Vec::from_iter(selected.map(|container| container.node.as_str()));
+    if hosts.is_empty() { has_replicas(world, name, node) } else { hosts.contains(&node) }
+}
+
+/// Whether the records place replicas of the service `name` on `node`.
+fn has_replicas(world: &World, name: &str, node: &str) -> bool {
+    match world.deployments.get(name) {
         Some(record) if !record.nodes.is_empty() => record.nodes.contains_key(node),
         _ => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
-    })
+    }
 }
 
 /// The settings that draining and waiting need, as far as the containers show them.
@@ -105,10 +128,7 @@ pub(super) fn project(name: &str, world: &World) -> Project {
     // The last one decides: a replica that the records place, and no leftover.
     let mut containers = Vec::from_iter(world.all_containers());
     containers.sort_by_key(|container| {
-        (
-            is_eligible(world, container),
-            has_replicas(world, slice::from_ref(&container.service), &container.node),
-        )
+        (is_eligible(world, container), has_replicas(world, &container.service, &container.node))
     });
     let services =
         containers.into_iter().map(|container| (container.service.clone(), describe(container)));
@@ -141,7 +161,7 @@ fn check_no_update(world: &World, name: &str, advice: &Advice) -> Result<(), Fai
         own().filter(|container| !container.is_standby() && is_eligible(world, container)).count();
     let wanted = world.deployments.get(name).map_or(0, |record| record.replicas as usize);
     let cause = match own().find(is_left_over) {
-        Some(left) => format!("it has left {} on {}", left.name, left.node),
+        Some(left) => format!("it has left {} on {}", left.replica(), left.node),
         None if wanted > 0 && count > wanted => format!("it has {count} replicas, not {wanted}"),
         None => return Ok(()),
     };

@@ -3,7 +3,6 @@
 use api::error::Failure;
 
 use super::steps::Survivor;
-use crate::model::Container;
 
 /// What the rollback of one service has left undone.
 #[derive(Default)]
@@ -22,7 +21,8 @@ impl Outcome {
             match result {
                 Ok(Survivor::Old | Survivor::Earlier(_)) => {}
                 Ok(Survivor::New { container, reason }) => {
-                    let Container { name, node, .. } = *container;
+                    let name = container.replica();
+                    let node = &container.node;
                     let message = format!("the new container {name} stays on {node}");
                     self.failures.push(Failure::new(message).because_of(reason));
                     self.kept_count += 1;

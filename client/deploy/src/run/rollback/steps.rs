@@ -222,7 +222,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
         self.discard_new().await?;
         match self.undo.old {
             OldAction::Restore(old) if !old.is_failing() => {
-                Err(Failure::new(format!("{} stays stopped on {}", old.name, old.node))
+                Err(Failure::new(format!("{} stays stopped on {}", old.replica(), old.node))
                     .because_of("its successor failed, and other replicas keep the new version"))
             }
             _ => Ok(Survivor::Old),

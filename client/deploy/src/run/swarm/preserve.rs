@@ -67,7 +67,7 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
     };
     let mut record = TaskRecord::new(own(&swarm.tasks), &own(&existing), own(&recent));
     // Any manager may run the deployment, so each needs the record.
-    for node in fleet.nodes.iter().filter(|node| node.is_manager()) {
+    for node in fleet.docker_nodes().filter(|node| node.is_manager()) {
         fleet.host(&node.name)?;
     }
     let writes = !options.dry_run;

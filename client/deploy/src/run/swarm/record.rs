@@ -354,7 +354,7 @@ pub(in crate::run) async fn finish(
     );
     record.is_finished = record.tasks.is_empty();
     record.write(fleet).await?;
-    let mut managers = fleet.nodes.iter().filter(|node| node.is_manager());
+    let mut managers = fleet.docker_nodes().filter(|node| node.is_manager());
     let may_delete = record.is_finished && managers.all(|node| fleet.host(&node.name).is_ok());
     let finished = fleet.hosts.iter().map(async |host| {
         let containers = host.all_containers().await?;

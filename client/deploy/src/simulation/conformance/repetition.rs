@@ -204,7 +204,7 @@ impl Trial<'_> {
             directory: directory.clone(),
             service: SERVICE.into(),
             run: "1".into(),
-            number: 1,
+            number: "1".into(),
         };
         self.twice("save a log", &save, b"");
         self.twice("delete the logs", &HostOperation::DeleteLogs { directory }, b"");

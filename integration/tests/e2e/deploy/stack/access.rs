@@ -16,6 +16,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let servers = [&needs()[..], &[Feature::Servers]].concat();
     vec![
         scenario("stack::access::exec_and_forward_reach_replicas", 2, exec_and_forward).full_tier(),
+        scenario("stack::access::commands_take_the_name_of_a_slot", 1, slots).full_tier(),
         scenario("stack::access::psql_follows_a_replaced_database", 2, database)
             .full_tier()
             .needs(&servers),
@@ -94,6 +95,50 @@ fn forward(lab: &Lab, node: &str) -> Result<()> {
     ensure!(!job.stderr().contains("warning"), "{}", job.stderr());
     job.stop(Signal::KILL, RUN)?;
     leaves_nothing(lab)
+}
+
+/// Each replica logs its slot, and sends it to each client.
+const SLOTS: &str = r#"
+services:
+  db:
+    <<: *idle
+    environment: ["SLOT={{.Task.Slot}}"]
+    command: [sh, -c, "echo slot $$SLOT; exec busybox nc -ll -p 7 -e sh -c 'echo $$SLOT'"]
+    deploy: {replicas: 2, update_config: {monitor: 100ms}}
+"#;
+
+fn slots(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.stack_deploy(SLOTS, &[])?.ok()?;
+    let run = |command: &str| shell(lab, &format!("overlayd {command}"));
+    let mut follower = lab.host(1).spawn(&["logs", "--follow", "shop_db.2"])?;
+    for slot in [1, 2] {
+        let name = format!("shop_db.{slot}");
+        run(&format!("service exec {name} sh -c 'exit $SLOT'"))?.fails(slot)?;
+        let logs = run(&format!("service logs db.{slot}"))?.ok()?;
+        ensure!(logs.trim() == format!("h1 {name} | slot {slot}"), "{logs}");
+
+        run(&format!("service drain db {name}"))?.prints(&[&name])?;
+        let backends = run("service ps db")?.ok()?;
+        let is_right = |row: &str| row.starts_with(&name) == row.contains("drain");
+        ensure!(backends.lines().all(is_right), "{backends}");
+        let (job, address) = start_forward(lab, &[&name, "0:7"])?;
+        let mut response = String::new();
+        connect(lab, address)?.read_to_string(&mut response)?;
+        ensure!(response == format!("{slot}\n"), "{name} sent {response}");
+        job.stop(Signal::INT, RUN)?;
+        run(&format!("service drain db {name} --undo"))?.ok()?;
+    }
+    run("service exec db.3 true")?.explains(125, &["no running replica shop_db.3"])?;
+    run("service ps db --json")?.prints(&["shop-db-1"])?;
+    run("service drain db shop-db-1 --undo")?.ok()?;
+
+    fleet.stack_deploy(&SLOTS.replace("echo slot", "echo new"), &[])?.ok()?;
+    follower.until("the new container", RUN, |output| output.find("h1 shop_db.2 | new 2"))?;
+    ensure!(!follower.stdout().contains("shop_db.1"), "{}", follower.stdout());
+    let saved = run("service logs --previous shop_db.1")?.ok()?;
+    ensure!(saved.trim() == "h1 shop_db.1 | slot 1", "{saved}");
+    Ok(())
 }
 
 const DATABASE: &str = r#"
