@@ -44,6 +44,7 @@ mod seed_copies;
 mod seeds;
 mod sequences;
 mod service_commands;
+mod slots;
 mod stacks;
 mod state;
 mod team;

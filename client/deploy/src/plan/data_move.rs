@@ -13,12 +13,13 @@ use super::disposable::is_generated;
 use super::observed::{Observed, anonymous_volumes};
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
-use super::{data, eligibility, slots};
+use super::{data, eligibility, slots, unclaimed};
 use crate::model::{
-    Container, DataMove, Kind, MoveOptions, PORTABLE_HINT, Project, Scope, ServiceName, Source,
-    World, rank_key,
+    Container, DataMove, Kind, Mount, MoveOptions, PORTABLE_HINT, Project, Scope, ServiceName,
+    Source, World, rank_key,
 };
 use crate::render::mount_label::MountLabel;
+use crate::templates::swarm::names_task;
 
 /// The services that move together.
 pub(crate) struct MovingGroup {
@@ -144,6 +145,13 @@ pub(crate) fn plan(
 ) -> Result<Option<DataMove>, Failure> {
     let to = &options.to;
     let from = group.from.as_ref().unwrap_or(to);
+    if world.nodes.get(to).is_some_and(|node| node.lacks_docker) {
+        return Err(Failure::new(format!(
+            "cannot move {}, because no Docker runs on {to}",
+            options.subject
+        ))
+        .hint("start Docker there, or choose another node"));
+    }
     if let Some(node) = [from, to].into_iter().find(|node| world.is_down(node)) {
         let alternative = if group.from.as_ref() == Some(node) {
             format!("give up its data with `overlayd node rm {node}`")
@@ -166,7 +174,7 @@ pub(crate) fn plan(
     let scope = Scope::default();
     for key in &group.keys {
         let of = avoid(Observed::new(&project.services[key], world, &scope, &BTreeSet::new()));
-        check_target(&of, to)?;
+        check_target(&of, from, to)?;
         add_named(&mut planned, &of, options)?;
         add_containers(&mut planned, &of)?;
         if options.adopts {
@@ -193,7 +201,7 @@ pub(crate) fn plan(
     Ok(Some(planned))
 }
 
-fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
+fn check_target(of: &Observed<'_>, from: &str, to: &str) -> Result<(), Failure> {
     let Observed { key, service, world, .. } = of;
     let failure = Failure::new(format!("cannot move {key} to {to}"));
     if !eligibility::nodes(&service.deploy, world).contains(to) {
@@ -208,7 +216,12 @@ fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
     }
     // A completed job stays placed on a node that its data has left.
     let is_placed = service.kind == Kind::Server && of.recorded(to) > 0;
-    if is_placed || of.containers.iter().any(|own| own.node == to) {
+    let has_replica = is_placed || of.containers.iter().any(|own| own.node == to);
+    let has_data = data::known_nodes(of).contains(to);
+    if service.has_slots() && from != to && (has_replica || has_data) {
+        return check_siblings(of, from, to, failure);
+    }
+    if has_replica {
         let hint = if service.deploy.global {
             "first deploy this global service without the mount, or constrain it to its node"
         } else {
@@ -216,10 +229,48 @@ fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
         };
         return Err(failure.because_of("it has a replica there").hint(hint));
     }
-    if data::known_nodes(of).contains(to) {
+    if has_data {
         return Err(failure
             .because_of("it has an idle copy of its data there")
             .hint("choose another node; `overlayd volume ls` shows the copies"));
+    }
+    Ok(())
+}
+
+/// Fails with `failure` unless the slots on `from` can join those that have a place or data on `to`.
+fn check_siblings(
+    of: &Observed<'_>,
+    from: &str,
+    to: &str,
+    failure: Failure,
+) -> Result<(), Failure> {
+    let service = of.service;
+    let is_common = |mount: &&Mount| mount.source.name().is_some_and(|name| !names_task(name));
+    if let Some(mount) = service.data_mounts().find(is_common) {
+        return Err(failure
+            .because_of(format!("another slot has its own copy of the {mount} there"))
+            .hint("choose another node; slots share a node only if `{{.Task.Slot}}` is in the source of each mount"));
+    }
+    if of.recorded(from) + of.recorded(to) > of.cap() {
+        let limit = match service.exclusive {
+            Some(what) => format!("it has {what}, so a node can run only one replica"),
+            None => format!("`max_replicas_per_node` is {}", of.cap()),
+        };
+        return Err(failure
+            .because_of(limit)
+            .hint("choose another node, or first deploy a file without that limit"));
+    }
+    // A slot without a container, or with two, could get the anonymous volumes of another.
+    let present = of.containers.iter().filter(|own| own.node == to).count();
+    if service.kind != Kind::Job && present != of.recorded(to) {
+        return Err(failure
+            .because_of("a replica is missing there, or an update has left further containers")
+            .hint(format!("run `{}` first", service.command())));
+    }
+    if unclaimed::replica_count(of, to) > 0 {
+        return Err(failure
+            .because_of("it has an unused anonymous volume there")
+            .hint("choose another node, or delete the volume that `overlayd volume ls` shows"));
     }
     Ok(())
 }
@@ -355,8 +406,10 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
         _ if planned.adopted.is_empty() => Err(failure
             .because_of("there is none, or it is marked as old or incomplete")
             .hint("omit --adopt, so that the current data is copied")),
-        Some(Container { name, node, .. }) => Err(failure.because_of(format!(
-            "{name} still runs on {node}, so the copy may lack its latest writes"
+        Some(running) => Err(failure.because_of(format!(
+            "{} still runs on {}, so the copy may lack its latest writes",
+            running.replica(),
+            running.node
         ))),
         None => Ok(()),
     }
@@ -396,14 +449,20 @@ pub(crate) fn follow_pending(world: &mut World) {
             }
             continue;
         };
+        let has_siblings = record.slots.values().any(|node| node == to);
         if let Some(count) = record.nodes.remove(from) {
-            record.nodes.entry(to.clone()).or_insert(count);
+            let placed = record.nodes.get(to).copied();
+            let total =
+                if has_siblings { placed.unwrap_or(0) + count } else { placed.unwrap_or(count) };
+            record.nodes.insert(to.clone(), total);
         }
         if record.data.remove(from).is_some() {
-            record.data.insert(to.clone(), String::new());
+            record.data.entry(to.clone()).or_default();
         }
         if let Some(rank) = record.data_ranks.remove(&rank_key(&old.id)) {
-            record.data_ranks.insert(rank_key(&new.id), rank);
+            let siblings = record.data_ranks.get(&rank_key(&new.id)).filter(|_| has_siblings);
+            let oldest = siblings.map_or(rank, |other| rank.min(*other));
+            record.data_ranks.insert(rank_key(&new.id), oldest);
         }
         for node in record.slots.values_mut().filter(|node| *node == from) {
             node.clone_from(to);

@@ -83,6 +83,12 @@ fn may_have_data(of: &Observed<'_>, slot: u32, node: &str) -> bool {
             .any(|container| container.slot == Some(slot) && container.node == node)
 }
 
+/// Whether a `slot` with data of its own is tied to another node than `node`.
+pub(super) fn has_data_elsewhere(of: &Observed<'_>, slot: u32, node: &str) -> bool {
+    let mut holders = recorded(of).filter(|(other, holder)| *other == slot && *holder != node);
+    holders.any(|(_, holder)| may_have_data(of, slot, holder))
+}
+
 fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failure> {
     let recorded =
         recorded(of).find(|(other, node)| *other == slot && may_have_data(of, slot, node));

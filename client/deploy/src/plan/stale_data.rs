@@ -9,7 +9,7 @@ use compose::clean_path;
 use super::observed::Observed;
 use super::{data, slots};
 use crate::model::{Mount, Source};
-use crate::templates::swarm::Task;
+use crate::templates::swarm::{Task, slot_sources};
 
 /// Excludes the nodes on which the service would mount a stale copy.
 pub(super) fn avoid(mut of: Observed<'_>) -> Observed<'_> {
@@ -18,7 +18,8 @@ pub(super) fn avoid(mut of: Observed<'_>) -> Observed<'_> {
     of
 }
 
-/// A stale volume or path for each node on which the service would mount one.
+/// A stale volume or path for each node on which the service would mount one. A slot stays with its
+/// own data, so a stale copy of that keeps no other slot away.
 fn copies<'a>(of: &Observed<'a>) -> BTreeMap<&'a str, String> {
     let all_moves = [&of.world.moves, &of.world.foreign_moves];
     let is_marked = |node: &&str| {
@@ -28,7 +29,10 @@ fn copies<'a>(of: &Observed<'a>) -> BTreeMap<&'a str, String> {
     };
     let found = of.nodes().filter(is_marked).filter_map(|node| {
         let mut names = possible_slots(of).into_iter().flat_map(|slot| {
-            of.service.data_mounts().filter_map(move |mount| source(of, mount, node, slot))
+            let is_away = slot.is_some_and(|slot| slots::has_data_elsewhere(of, slot, node));
+            let is_own = |mount: &Mount| slot_sources(of.service).any(|own| *own == mount.source);
+            let mounts = of.service.data_mounts().filter(move |mount| !(is_away && is_own(mount)));
+            mounts.filter_map(move |mount| source(of, mount, node, slot))
         });
         Some((node, names.find(|name| of.world.is_stale(node, name))?))
     });

@@ -204,6 +204,11 @@ impl<'a> Mover<'a> {
             new.container.node != *to
                 || existing.iter().any(|container| container.id == new.container.id)
         });
+        // The slots that were there before do not mount the copy.
+        let world = &self.run.prepared.world;
+        existing.retain(|container| {
+            container.parked || world.all_containers().all(|sibling| sibling.id != container.id)
+        });
         if !is_known || existing.iter().any(|container| container.state != State::Created) {
             return Ok(false);
         }
@@ -249,14 +254,12 @@ impl<'a> Mover<'a> {
 
     async fn restore_originals(&self) -> Result<(), Failure> {
         let Self { run, planned, .. } = self;
-        let PendingMove { from, to, services } = planned.route.clone();
+        let from = &planned.route.from;
         if self.stage.get() < Stage::Stopped {
             return Ok(());
         }
         if self.stage.get() == Stage::Committed {
-            let pending =
-                (from != to).then(|| PendingMove { from: to, to: from.clone(), services });
-            run.cluster.record_moves(&DataMoves { pending, ..planned.while_copying() }).await?;
+            // The old records still follow the pending move, until the second write undoes it.
             self.unlist_originals().await?;
             run.cluster.record_moves(&planned.while_copying()).await?;
             run.cluster.settle().await?;
@@ -268,14 +271,14 @@ impl<'a> Mover<'a> {
             failures.extend(restore(run, old, kind, true).await.err());
         }
         combine(failures)?;
-        let existing = run.prepared.fleet.host(&from)?.all_containers().await?;
+        let existing = run.prepared.fleet.host(from)?.all_containers().await?;
         for (name, saved) in &planned.records {
             let mut record = saved.clone();
             let mut own = existing.clone();
             own.retain(|container| {
                 container.service.eq_ignore_ascii_case(name) && !container.parked
             });
-            record.containers.remove(&from);
+            record.containers.remove(from);
             add_ids(&mut record.containers, &own);
             run.cluster.record(&record).await?;
         }

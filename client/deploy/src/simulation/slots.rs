@@ -1,0 +1,154 @@
+//! Commands that name one slot, and moves of a slot to the host of another.
+
+use std::rc::Rc;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::execution::{fails, fault_points, run_unwatched, succeeds};
+use super::faults::Fault;
+use super::outcome::{Command, Outcome};
+use super::project::File;
+use super::stacks::*;
+use super::state::State;
+use super::with_paused_clock;
+use crate::model::SLOT_LABEL;
+
+/// Moves slot 2 to the host of slot 1.
+const JOIN: Command = Command::MoveDataFrom("db", "h2", "h1");
+
+/// A Swarm file with two slots, each with its own named and anonymous volume.
+fn members(page: &str) -> Value {
+    let volumes = json!([
+        {"type": "volume", "source": "data", "target": "/data"},
+        {"type": "volume", "target": "/cache"},
+    ]);
+    let db = service(page, json!({"volumes": volumes, "deploy": replicas(2)}));
+    let named = json!({"data": {"name": "shop_data-{{.Task.Slot}}"}});
+    swarm(json!({"services": {"db": db}, "volumes": named}))
+}
+
+async fn deployed(file: &Rc<File>) -> State {
+    let mut state = State::new();
+    state.level = 7;
+    succeeds(&state, Command::Save, file).await.state
+}
+
+/// The node, the container and the volumes of each running slot, in the order of the slots.
+fn running(state: &State) -> Vec<(&str, &str, Vec<&String>)> {
+    let mut active =
+        Vec::from_iter(state.containers().filter(|(_, own)| own.is_active(Instant::now())));
+    active.sort_by_key(|(_, own)| &own.spec.labels[SLOT_LABEL]);
+    let described = active.into_iter();
+    described.map(|(node, own)| (node, &*own.id, own.spec.volumes.values().collect())).collect()
+}
+
+/// Requires that slot 1 is untouched, and that slot 2 runs on its data. Returns the node of slot 2.
+fn check<'a>(start: &State, Outcome { state, output, .. }: &'a Outcome) -> &'a str {
+    let [before, after] = [start, state].map(running);
+    assert_eq!(after.len(), 2, "{output}");
+    assert_eq!(after[0], before[0], "{output}");
+    let (node, _, volumes) = &after[1];
+    assert_eq!(*volumes, before[1].2, "{output}");
+    for volume in volumes {
+        let original = &state.hosts["h2"].contents[*volume];
+        assert!(state.hosts[node].contents[*volume].is_superset(original), "{output}");
+    }
+    let record = &state.records().deployments["db"];
+    assert_eq!(record.nodes.values().sum::<u32>(), 2, "{output}");
+    assert_eq!(Vec::from_iter(record.slots.values()), ["h1", node], "{output}");
+    state.hosts.keys().find(|name| *name == node).expect("a host")
+}
+
+#[test]
+fn a_slot_joins_another_after_any_fault() {
+    let mut only_anonymous = members("one");
+    only_anonymous["services"]["db"]["volumes"].as_array_mut().expect("mounts").remove(0);
+    for file in [members("one"), only_anonymous].map(File::new) {
+        with_paused_clock(async {
+            let start = deployed(&file).await;
+            let moved = succeeds(&start, JOIN, &file).await;
+            assert_eq!(check(&start, &moved), "h1");
+            let again = succeeds(&moved.state, Command::Save, &file).await;
+            assert!(again.output.contains("up to date"), "{}", again.output);
+            succeeds(&moved.state, Command::ClearNode("h2"), &file).await;
+
+            for (number, fault) in fault_points(&moved) {
+                let failed = run_unwatched(&start, JOIN, &file, Some((number, fault))).await;
+                println!("{fault:?} at {}", failed.steps[number].0);
+                if failed.output.contains("was rolled back") {
+                    assert_eq!(check(&start, &failed), "h2");
+                }
+                assert_eq!(check(&start, &succeeds(&failed.state, JOIN, &file).await), "h1");
+                if fault == Fault::Death {
+                    check(&start, &succeeds(&failed.state, Command::Save, &file).await);
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_slot_that_cannot_start_returns_without_its_sibling() {
+    with_paused_clock(async {
+        let file = File::new(members("one"));
+        let start = deployed(&file).await;
+        let steps = succeeds(&start, JOIN, &file).await.steps;
+        let number =
+            steps.iter().position(|(name, _)| name.starts_with("h1: Start ")).expect("a start");
+        let failed = run_unwatched(&start, JOIN, &file, Some((number, Fault::Error))).await;
+        assert_eq!(check(&start, &failed), "h2");
+        assert_eq!(failed.state.records().deployments, start.records().deployments);
+        assert_eq!(failed.state.records().moves, start.records().moves);
+    });
+}
+
+#[test]
+fn slots_that_would_share_a_volume_or_a_port_stay_apart() {
+    let mut common_volume = members("one");
+    common_volume["volumes"]["data"] = json!({});
+    let ports = json!([{"target": 80, "published": 80, "mode": "host"}]);
+    let limited = json!({"replicas": 2, "placement": {"max_replicas_per_node": 1}});
+    for (file, reason) in [
+        (common_volume, "its own copy of the volume shop_data"),
+        (with(members("one"), "ports", ports), "a host port"),
+        (with(members("one"), "deploy", limited), "`max_replicas_per_node` is 1"),
+    ] {
+        with_paused_clock(async {
+            let file = File::new(file);
+            let start = deployed(&file).await;
+            let refused = fails(&start, JOIN, &file, &["cannot move db to h1", reason]).await;
+            assert_eq!(refused.state.records(), start.records());
+        });
+    }
+}
+
+#[test]
+fn output_names_replicas_by_their_slots() {
+    with_paused_clock(async {
+        let file = File::new(members("two"));
+        let start = deployed(&File::new(members("one"))).await;
+        for (command, line) in [
+            (Command::Save, "db: replace shop_db.2 on h2\n"),
+            (Command::Restart, "db on h2: restarted shop_db.2\n"),
+            (JOIN, "db: stop shop_db.2 on h2\n"),
+            (Command::Remove, "db: remove shop_db.2 on h2\n"),
+        ] {
+            let output = succeeds(&start, command, &file).await.output;
+            assert!(output.contains(line) && !output.contains("shop-db"), "{output}");
+        }
+    });
+}
+
+#[test]
+fn a_restart_of_one_slot_needs_only_its_host() {
+    with_paused_clock(async {
+        let file = File::new(with(swarm(web("one")), "deploy", replicas(3)));
+        let mut state = deployed(&file).await;
+        state.down.insert("h2");
+        let output = succeeds(&state, Command::RestartReplica("web.3"), &file).await.output;
+        assert_eq!(output.matches(": restarted ").count(), 1, "{output}");
+        assert!(output.contains("restarted shop_web.3\n"), "{output}");
+        fails(&state, Command::RestartReplica("web.2"), &file, &["no replica shop_web.2"]).await;
+    });
+}
