@@ -58,6 +58,7 @@ pub(crate) async fn apply(
         return Err(Failure::bad_request(codes::ErrorCode::BadRequest, message)
             .hint("send the request to a manager"));
     }
+    requests::levels::check_apply(&joined.state(), &request)?;
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::requester(state, from));

@@ -19,7 +19,8 @@ pub use crate::state::{
 };
 pub use types::spec::check::is_node_label_key;
 pub use types::spec::{
-    Affinity, AllowList, Destination, EndpointMode, Exposed, External, HealthCheck, HealthGate,
-    HostPattern, PortsByNumber, Probe, Protocol, PublishMode, PublishedPort, Selector, ServiceSpec,
-    SourceIp, SourceList, SpecError, Weight, check_name, check_ports,
+    Affinity, AllowList, AllowedClient, ClientList, Destination, EndpointMode, Exposed, External,
+    HealthCheck, HealthGate, HostPattern, PortsByNumber, Probe, Protocol, PublishMode,
+    PublishedPort, Selector, ServiceSpec, SourceIp, SourceList, SpecError, Weight, check_name,
+    check_ports,
 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
-use gossip::service::{Backend, Exposed, Ineligibility, PublishedPort, Service};
+use gossip::service::{Backend, Exposed, Ineligibility, PublishedPort, Service, ServiceSpec};
 use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId, ServiceId, wire};
 
 use crate::names_of;
@@ -93,12 +93,11 @@ impl<'a> Rules<'a> {
         }
         for service in services() {
             let to = backends(state, service, network);
-            if let Some(allowed) = &service.body.spec.allow_from {
-                let from = (!allowed.contains(&Party::Everyone))
+            for (ports, allowed) in clients_by_ports(&service.body.spec) {
+                let from = (!allowed.contains(&&Party::Everyone))
                     .then(|| allowed.iter().flat_map(|party| names.members(party)).collect());
                 let by = RuleSource::Service(service.id);
-                let to = to.clone();
-                rules.push(Rule { by, from, to, ports: BTreeSet::new() });
+                rules.push(Rule { by, from, to: to.clone(), ports });
             }
             if service.body.is_retained {
                 continue;
@@ -288,6 +287,20 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     // A service's full name is `<project>_<name>`.
     let short = body.own_service().and_then(|service| service.split_once('_'));
     own.map(String::as_str).chain(short.map(|(_, name)| name)).map(str::to_lowercase)
+}
+
+/// The clients of a service's `allow_from`, by their ports. Each group becomes one rule.
+pub fn clients_by_ports(spec: &ServiceSpec) -> BTreeMap<BTreeSet<Exposed>, Vec<&Party>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let Some(on_all_ports) = &spec.allow_from else { return groups };
+    for (party, ports) in &spec.allow_from_ports {
+        groups.entry(ports.clone()).or_default().push(party);
+    }
+    // An empty list needs a rule too, which isolates the backends.
+    if !on_all_ports.is_empty() || groups.is_empty() {
+        groups.insert(BTreeSet::new(), on_all_ports.iter().collect());
+    }
+    groups
 }
 
 /// The endpoints that policies treat as a service: its backends, eligible or not, and its one-off

@@ -8,6 +8,7 @@ mod test;
 use std::collections::BTreeSet;
 
 use api::error::Failure;
+use api::text::some_of;
 use api::types::{Policy, PolicyRequest};
 use codes::ErrorCode;
 use desired::names_of;
@@ -48,14 +49,14 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
         for service in state.services_on(network.id).chain(retained) {
             let spec = &service.body.spec;
             let mut rows = lists::of_service(service, network);
-            if let Some(from) = &spec.allow_from {
-                if from.is_empty() {
+            for (ports, clients) in rules::clients_by_ports(spec) {
+                if clients.is_empty() {
                     rows.push(closing(&spec.name));
                 }
-                let allowed = from.iter().map(ToString::to_string);
-                rows.extend(allowed.map(|from| Policy {
-                    from,
+                rows.extend(clients.iter().map(|client| Policy {
+                    from: client.to_string(),
                     no_client: Some(false),
+                    ports: ports.clone(),
                     ..closing(&spec.name)
                 }));
             }
@@ -304,7 +305,16 @@ pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
             let description = state.policies.get(id).map_or_else(String::new, ToString::to_string);
             format!("policy {} ({description})", id.short())
         }
-        RuleSource::Service(id) => format!("allow_from of {}", service(id)),
+        RuleSource::Service(id) if rule.ports.is_empty() => {
+            format!("allow_from of {}", service(id))
+        }
+        RuleSource::Service(id) => {
+            let record = state.services.get(id).or(state.retained.get(id));
+            let entries = record.into_iter().flat_map(|record| &record.body.spec.allow_from_ports);
+            let entries = entries.filter(|(_, ports)| **ports == rule.ports);
+            let clients: Vec<_> = entries.map(|(client, _)| client.to_string()).collect();
+            format!("allow_from of {} ({} on {})", service(id), some_of(&clients), ports())
+        }
         RuleSource::Published(id) => {
             format!("{} publishes {} to all clients", service(id), ports())
         }

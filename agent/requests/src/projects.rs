@@ -131,7 +131,7 @@ fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceReque
             ports: ports
                 .map(|(index, published)| port(published, service.body.spec.own_sources_of(index)))
                 .collect(),
-            allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
+            allow_from: service.body.spec.allowed_clients().map(|list| list.texts()),
             allow_to: spec.allow_to.map(|list| list.texts()),
             sources: spec.sources.map(|list| list.texts()),
             host_data: spec.host_data,

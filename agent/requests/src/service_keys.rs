@@ -63,7 +63,8 @@ pub(crate) fn non_default_values(spec: &ServiceSpec) -> BTreeMap<String, String>
     if spec.health != HealthGate::default() {
         fact("health", health_text(&spec.health));
     }
-    if let Some(from) = &spec.allow_from {
+    if let Some(list) = spec.allowed_clients() {
+        let from: Vec<_> = list.texts();
         fact("allow from", if from.is_empty() { "nobody".into() } else { comma_separated(from) });
     }
     if !spec.external.is_empty() {
@@ -87,7 +88,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, b
         ("local preference", old.local_first != new.local_first),
         ("prefer_same", old.prefer_same != new.prefer_same),
         ("drain grace", old.drain_grace_ms != new.drain_grace_ms),
-        ("allowed clients", old.allow_from != new.allow_from),
+        ("allowed clients", old.allowed_clients() != new.allowed_clients()),
         ("allow_to", old.allow_to != new.allow_to),
         ("sources", old.sources != new.sources || old.port_sources != new.port_sources),
         ("replicas", old.one_replica != new.one_replica),

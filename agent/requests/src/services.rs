@@ -255,10 +255,7 @@ impl<'a> View<'a> {
                 project: spec.project.clone(),
                 select: spec.select.iter().map(Into::into).collect(),
                 ports,
-                allow_from: spec
-                    .allow_from
-                    .as_ref()
-                    .map(|from| from.iter().map(ToString::to_string).collect()),
+                allow_from: spec.allowed_clients().map(|list| list.texts()),
                 allow_to: spec.allow_to.as_ref().map(|list| list.texts()),
                 sources: spec.sources.as_ref().map(|list| list.texts()),
                 home: service

@@ -455,7 +455,7 @@ fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
         state
             .services
             .values()
-            .filter_map(|service| Some((service.id, service.body.spec.allow_from.as_ref()?)))
+            .filter_map(|service| Some((service.id, service.body.spec.allowed_clients()?)))
     }
     fn allow_to(state: &ClusterState) -> impl Iterator<Item = impl PartialEq> {
         let networks = state

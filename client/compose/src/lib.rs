@@ -3,6 +3,7 @@
 mod address_space;
 mod addresses;
 mod advice;
+mod allow_from;
 mod attachments;
 mod availability;
 mod checks;

@@ -9,9 +9,9 @@ use api::types::{
     Affinity, Dialect, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
     ServiceRequest, SwarmService,
 };
-use types::spec::Party;
 use types::spec::{External, SpecError};
 
+use super::allow_from;
 use super::checks::Claims;
 use super::diagnostic::Findings;
 use super::document::STACK_NAME;
@@ -106,7 +106,8 @@ impl Reader<'_> {
         let port_names = get_x("port_names").map(|node| ports::names(node, self.findings));
         let health = health::read(map.get("healthcheck"), get_x("healthcheck"), self.findings);
         self.check_probe(&health, map);
-        let allow_from = get_x("allow_from").map(|node| self.allow_from(node));
+        let allow_from =
+            get_x("allow_from").map(|node| allow_from::read(node, self.claims, self.findings));
         let external =
             get_x("external").map(|node| self.external(node, &ports, allow_from.is_some()));
         let findings = &mut *self.findings;
@@ -185,20 +186,6 @@ impl Reader<'_> {
             .iter()
             .filter_map(|item| fields::parsed::<External>("`external`", a, item, self.findings));
         parsed.map(|external| external.to_string()).collect()
-    }
-
-    /// Parses `allow_from`, the endpoints that may connect.
-    fn allow_from(&mut self, node: &Node) -> BTreeSet<String> {
-        let mut allowed = BTreeSet::new();
-        for item in fields::one_or_list("`allow_from`", node, self.findings) {
-            let a = "a service, `*`, or a label as `KEY=VALUE`";
-            let party = fields::parsed::<Party>("`allow_from`", a, item, self.findings);
-            if let Some(Party::Named(name)) = &party {
-                self.claims.allowed(name, &item.place);
-            }
-            allowed.extend(party.map(|party| party.to_string()));
-        }
-        allowed
     }
 
     /// Adds a notice if a service without an image has a health-check command. The command needs a

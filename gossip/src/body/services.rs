@@ -12,6 +12,7 @@ use super::codec::{body, on_unsupported, revision};
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::extension;
 use crate::hlc::Hlc;
+use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
@@ -203,6 +204,7 @@ extension!(
         13 => spec.port_sources,
         15 => is_retained,
         16 => spec.swarm,
+        17 => spec.allow_from_ports since Level::PATHS,
         18 => spec.prefer_same
     ]
 );
@@ -288,9 +290,10 @@ fn size_error(encoded_len: usize, spec: &ServiceSpec) -> Option<SpecError> {
 
 #[cfg(test)]
 mod tests {
-    use types::spec::{AllowList, SourceList};
+    use types::spec::{AllowList, ClientList, SourceList};
 
     use super::*;
+    use crate::extension::Extension as _;
 
     #[test]
     fn output_is_cut_between_characters_and_harmless_to_a_terminal() {
@@ -300,9 +303,8 @@ mod tests {
         assert_eq!(EndpointHealth::cut(&format!("x{long}")).len(), 199);
     }
 
-    #[test]
-    fn a_body_needs_a_network_and_fits_in_a_record() {
-        let mut body = ServiceBody {
+    fn web() -> ServiceBody {
+        ServiceBody {
             id: ServiceId::from_bytes([1; 16]),
             revision: 1,
             requested_by: NodeId::from_bytes([2; 16]),
@@ -311,7 +313,24 @@ mod tests {
             nodes: Default::default(),
             since: Default::default(),
             is_retained: false,
-        };
+        }
+    }
+
+    #[test]
+    fn ports_of_allow_from_need_level_7_and_are_never_omitted() {
+        let mut body = web();
+        for (entry, level) in [("image=redis:7", Level::LOWEST), ("app:80", Level::PATHS)] {
+            body.spec.set_allowed_clients(ClientList::parse([entry]).ok());
+            body.omit_fields_above(Level::LOWEST);
+            assert_eq!(body.extension_level(), level);
+            let value = body.draft().value.unwrap();
+            assert_eq!(crate::extension::decode::<ServiceBody>(&value).unwrap().0.spec, body.spec);
+        }
+    }
+
+    #[test]
+    fn a_body_needs_a_network_and_fits_in_a_record() {
+        let mut body = web();
         assert_eq!(body.check(), Err(vec![SpecError::NoNetwork]));
         let vip = ServiceNetwork { vip4: Some([10, 0, 0, 9].into()), ..Default::default() };
         body.networks.insert(NetworkId::from_bytes([3; 16]), vip);

@@ -281,6 +281,9 @@ fn services(samples: &mut Samples) {
     restricted.spec.port_sources.insert(SourceList::parse(["::1"]).unwrap(), [0, 2].into());
     samples.body("service.lists", &restricted);
     samples.body("service.retained", &ServiceBody { is_retained: true, ..restricted });
+    let mut with_ports = service.clone();
+    with_ports.spec.allow_from_ports.insert(Party::Named("backup".into()), [port].into());
+    samples.body("service.allow-from-ports", &with_ports);
     let mut linking = service.clone();
     linking.spec.links = [("db".into(), "db1".into())].into();
     samples.body("service.links", &linking);

@@ -3,6 +3,7 @@
 mod allow_list;
 mod by_number;
 pub mod check;
+mod client_list;
 mod external;
 mod party;
 mod source_list;
@@ -20,6 +21,7 @@ pub use allow_list::{AllowList, Destination, HostPattern};
 pub use by_number::PortsByNumber;
 pub use check::is_bounded;
 pub use check::{SpecError, check_name, check_ports};
+pub use client_list::{AllowedClient, ClientList};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
 pub use source_list::{SourceList, parse_range};
@@ -53,9 +55,13 @@ pub struct ServiceSpec {
     pub drain_grace_ms: u64,
     /// How the health of a backend is determined.
     pub health: HealthGate,
-    /// The parties on its networks that may connect to its backends; all if `None`.
+    /// The parties on its networks that may connect to every port of its backends; all if `None`.
     #[serde(skip)]
     pub allow_from: Option<BTreeSet<Party>>,
+    /// The parties that may connect to some ports. It is empty if `allow_from` is `None`.
+    /// [`allowed_clients`](Self::allowed_clients) combines both.
+    #[serde(skip)]
+    pub allow_from_ports: BTreeMap<Party, BTreeSet<Exposed>>,
     /// Whether it has a single replica. Only the backend on its pinned node gets traffic.
     #[serde(skip)]
     pub one_replica: bool,
@@ -308,6 +314,7 @@ impl ServiceSpec {
             drain_grace_ms: Self::DRAIN_GRACE_MS,
             health: HealthGate::default(),
             allow_from: None,
+            allow_from_ports: BTreeMap::new(),
             allow_to: None,
             sources: None,
             port_sources: BTreeMap::new(),

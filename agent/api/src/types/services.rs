@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use types::spec as records;
+use types::spec::ClientList;
 pub use types::spec::{
     Affinity, EndpointMode, Exposed, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
     SourceIp, SwarmService,
@@ -110,7 +111,8 @@ pub struct ServiceRequest {
     #[serde(default)]
     pub ports: Vec<PortRequest>,
     /// The clients on its networks that may connect to its backends: names, labels as `KEY=VALUE`,
-    /// or `*`. Omit it to allow all.
+    /// or `*`. From protocol level 7, each can have ports, as in `web:80,53/udp`. After a label,
+    /// ports need a protocol, as in `tier=front:80/tcp`. Omit it to allow all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<String>>,
     /// The destinations outside their networks that its containers may connect to, such as
@@ -147,6 +149,11 @@ impl ServiceRequest {
     /// Whether the service or one of its ports has `sources`.
     pub fn has_sources(&self) -> bool {
         self.sources.is_some() || self.ports.iter().any(|port| port.sources.is_some())
+    }
+
+    /// Whether its `allow_from` is valid and has ports, which need protocol level 7.
+    pub fn has_allowed_ports(&self) -> bool {
+        ClientList::parse(self.allow_from.iter().flatten()).is_ok_and(|list| list.has_ports())
     }
 }
 

@@ -1,9 +1,9 @@
-//! The rules of `apply` for a service's `allow_to` and `sources`.
+//! The rules of `apply` for a service's `allow_from`, `allow_to` and `sources`.
 
 use api::error::Failure;
 use api::types::{NetworkRequest, ServiceRequest};
 use codes::ErrorCode;
-use gossip::service::{Service, ServiceSpec};
+use gossip::service::{ClientList, Service, ServiceSpec};
 
 use super::Planner;
 use crate::lists;
@@ -19,6 +19,10 @@ impl Planner<'_> {
     ) {
         let name = spec.full_name();
         let what = format!("service {name}");
+        let clients = request.allow_from.as_ref().map(|texts| {
+            ClientList::parse(texts).map_err(|why| Failure::bad_request(ErrorCode::BadService, why))
+        });
+        spec.set_allowed_clients(self.valid(clients, &format!("{what}: allow_from")));
         spec.allow_to = self.valid(request.allow_to.as_ref().map(lists::allow_to), &what);
         spec.sources = self.valid(request.sources.as_ref().map(lists::sources), &what);
         if !spec.has_lists() {

@@ -179,6 +179,7 @@ fn retained_copy(scope: &ServiceBody, source: &ServiceSpec) -> ServiceBody {
         select: scope.spec.select.clone(),
         mode: EndpointMode::Dnsrr,
         allow_from: source.allow_from.clone(),
+        allow_from_ports: source.allow_from_ports.clone(),
         allow_to: source.allow_to.clone(),
         sources: source.sources.clone(),
         // The ports are not published. They assign the lists to the containers' own ports.

@@ -12,7 +12,7 @@ use gossip::service::{
     EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceBody, ServiceNetwork,
     ServiceSpec,
 };
-use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
+use gossip::{Endpoint, Network, NetworkId, NodeId};
 
 use super::planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 use super::ports::Ports;
@@ -183,10 +183,6 @@ impl Planner<'_> {
         let name = spec.full_name();
         for error in spec.check().err().into_iter().flatten().chain(ServiceBody::oversized(spec)) {
             self.report_spec_error(&name, ports, &error);
-        }
-        for error in request.allow_from.iter().flatten().filter_map(|p| p.parse::<Party>().err()) {
-            let refusal = Failure::bad_request(ErrorCode::BadService, error);
-            self.problem(refusal.within(format!("service {name}: allow_from")));
         }
         for error in request.external.iter().filter_map(|e| e.parse::<External>().err()) {
             let refusal = Failure::bad_request(ErrorCode::BadService, error);
@@ -474,12 +470,9 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
             },
             ports: ports.ports.clone(),
             drain_grace_ms: request.drain_grace_ms.unwrap_or(ServiceSpec::DRAIN_GRACE_MS),
-            // Invalid entries are reported separately.
-            allow_from: request
-                .allow_from
-                .as_ref()
-                .map(|from| from.iter().filter_map(|party| party.parse().ok()).collect()),
-            // `Planner::add_lists` sets these two.
+            // `Planner::add_lists` sets these four.
+            allow_from: None,
+            allow_from_ports: BTreeMap::new(),
             allow_to: None,
             sources: None,
             port_sources: ports.sources.clone(),

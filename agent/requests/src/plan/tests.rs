@@ -1,3 +1,4 @@
+mod allow_from;
 mod compose;
 mod containers;
 mod deleted_ports;

@@ -360,6 +360,7 @@ fn expects_connections(service: &Service) -> bool {
         || !spec.expose.is_empty()
         || matches!(spec.health, HealthGate::Check(_))
         || spec.allow_from.as_ref().is_some_and(|clients| !clients.is_empty())
+        || !spec.allow_from_ports.is_empty()
 }
 
 /// How long a new service may have no backend, for example while its image is pulled.

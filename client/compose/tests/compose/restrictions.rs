@@ -153,6 +153,27 @@ fn a_restriction_without_effect_is_refused_in_both_dialects() {
 }
 
 #[test]
+fn allow_from_takes_ports() {
+    let with = |entries: &str| file(&format!("x-overlayd: {{allow_from: {entries}}}"), "");
+    for dialect in DIALECTS {
+        let text = with("[Web:80, 'web:53/UDP,90-91', '*:1', a=b:2/tcp, image=redis:7]");
+        let stack = try_read(dialect, &[&text]).expect("valid");
+        let entries = Vec::from_iter(stack.services["web"].allow_from.clone().expect("a list"));
+        assert_eq!(entries.join(" "), "*:1 a=b:2/tcp image=redis:7 web:53/udp web:80 web:90-91");
+        for (entries, error) in [
+            ("[web:80,443]", "`443` in `allow_from` is a port without a client"),
+            ("[web:53, 53/udp]", "port without a client"),
+            ("[web: 80]", "must be a string"),
+            ("['web:']", "from 1 to 65535"),
+            ("[web:80/icmp]", "tcp, udp or sctp"),
+            ("['a=b:65536/tcp']", "from 1 to 65535"),
+        ] {
+            assert_invalid(dialect, &[&with(entries)], error);
+        }
+    }
+}
+
+#[test]
 fn allow_from_is_refused_on_an_external_physical_network() {
     let text = file("x-overlayd: {allow_from: []}", "external: true");
     let stack = try_read(Dialect::Compose, &[&text]).expect("valid");

@@ -6,7 +6,7 @@ use api::error::Failure;
 use api::types::{
     ApplyRequest, Network, Project as ProjectRecord, ProjectState, Protocol, ServiceRequest,
 };
-use types::spec::Party;
+use types::spec::ClientList;
 
 use super::input::{Input, UpOptions};
 use crate::advice::Advice;
@@ -109,9 +109,7 @@ fn have_same_lists(a: &ServiceRequest, b: &ServiceRequest) -> bool {
             .filter(|port| port.sources.is_some() && port.protocol != Protocol::Sctp);
         let own: BTreeSet<_> =
             own.map(|port| (port.target, port.protocol, &port.sources)).collect();
-        let clients = service.allow_from.as_ref().map(|clients| {
-            clients.iter().filter_map(|client| client.parse().ok()).collect::<BTreeSet<Party>>()
-        });
+        let clients = service.allow_from.as_ref().map(ClientList::parse);
         (clients, &service.allow_to, &service.sources, own)
     });
     a == b

@@ -33,6 +33,7 @@ use compose::CLOSED_PORTS_LABEL;
 use tokio::sync::Mutex;
 use types::spec::AllowList;
 
+pub(super) use self::access::clients_of;
 pub(super) use self::holds::is_held;
 use self::moves::InterruptedMoves;
 pub(super) use self::switchover::Names;
@@ -403,7 +404,8 @@ impl Transition<'_> {
         self.widen(ServiceRequest { weights, ..self.new.clone() })
     }
 
-    /// Allows the placements and the outbound destinations of both versions, and the new clients.
+    /// Allows the placements and the outbound destinations of both versions, and the new clients
+    /// on the ports of both.
     fn widen(self, definition: ServiceRequest) -> ServiceRequest {
         let Self { old, new } = self;
         let is_anywhere = old.nodes.is_empty() || new.nodes.is_empty();
@@ -413,7 +415,7 @@ impl Transition<'_> {
         // A first list applies at once, because the new containers need it from their first packet.
         let allow_to = both.or_else(|| new.allow_to.clone());
         let one_replica = old.one_replica && new.one_replica;
-        let allow_from = new.allow_from.clone();
+        let allow_from = clients_of(new, old);
         ServiceRequest { nodes, one_replica, allow_to, allow_from, ..definition }
     }
 
@@ -529,6 +531,17 @@ mod tests {
         for step in [transition.both(), transition.only_old(), transition.only_new()] {
             assert_eq!((&step.allow_to, &step.allow_from), (&new.allow_to, &new.allow_from));
             assert!(step.networks.contains_key("new"));
+        }
+    }
+
+    #[test]
+    fn a_client_reaches_the_ports_of_both_versions_during_an_update() {
+        let list = |texts: &str| Some(texts.split(' ').map(String::from).collect());
+        let old = ServiceRequest { allow_from: list("api:80 gone:80"), ..web("a", "b", "h1") };
+        let new = ServiceRequest { allow_from: list("api:81"), ..old.clone() };
+        let transition = Transition { old: &old, new: &new };
+        for step in [transition.both(), transition.only_old(), transition.only_new()] {
+            assert_eq!(step.allow_from, list("api:80 api:81"));
         }
     }
 

@@ -163,7 +163,7 @@ fn split(text: &str) -> Result<(&str, Option<&str>), String> {
     Ok(colon.map_or((text, None), |at| (&text[..at], Some(&text[at + 1..]))))
 }
 
-fn parse_ports(text: &str) -> Result<Exposed, String> {
+pub(super) fn parse_ports(text: &str) -> Result<Exposed, String> {
     let (range, name) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
         .into_iter()

@@ -301,6 +301,7 @@ pub fn is_bounded(spec: &ServiceSpec) -> bool {
         && !has_too_many(&spec.port_names)
         && spec.links.len() <= MAX_ENTRIES
         && spec.port_sources.len() <= MAX_ENTRIES
+        && spec.has_valid_allowed_ports()
 }
 
 /// The validation errors of a service's named ports.

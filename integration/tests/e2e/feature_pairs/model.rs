@@ -42,7 +42,7 @@ pub(super) struct Service {
     /// Its containers keep `allow_from` and `allow_to`, as they do on a network that it has left.
     pub(super) is_removed: bool,
     pub(super) networks: BTreeSet<Network>,
-    pub(super) allow_from: Option<Vec<&'static str>>,
+    pub(super) allow_from: Option<Vec<AllowedClient>>,
     pub(super) allow_to: Option<Vec<Destination>>,
     pub(super) sources: Option<Vec<&'static str>>,
     /// The ports that are probed, and whether the file has each.
@@ -66,6 +66,16 @@ pub(super) enum Binding {
     Address,
     Interface(Link),
 }
+
+/// An entry of `allow_from`: its text, and the service and ports that the text means.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AllowedClient(&'static str, &'static str, Option<&'static [(u16, Protocol)]>);
+
+pub(super) const CLIENTS: [AllowedClient; 3] = [
+    AllowedClient("web:81,80/udp", "web", Some(&[(81, Protocol::Tcp), (80, Protocol::Udp)])),
+    AllowedClient("api", "api", None),
+    AllowedClient("db:80-81", "db", Some(&[(80, Protocol::Tcp), (81, Protocol::Tcp)])),
+];
 
 /// An entry of `allow_to`: its text, and the range, ports and protocol that the text means.
 #[derive(Clone, Copy)]
@@ -123,12 +133,12 @@ impl Model {
             {
                 vec![(Obstacle::OtherNetwork, true)]
             }
-            (Some(client), Target::Container { container, network, port }) => {
+            (Some(client), Target::Container { container, network, .. }) => {
                 let service = self.containers[container].service;
-                vec![(Obstacle::Isolation, !self.admits(client, service, network, port))]
+                vec![(Obstacle::Isolation, !self.admits(client, service, network, connection))]
             }
-            (Some(client), Target::Vip { service, network, port }) => vec![
-                (Obstacle::Isolation, !self.admits(client, service, network, port)),
+            (Some(client), Target::Vip { service, network, .. }) => vec![
+                (Obstacle::Isolation, !self.admits(client, service, network, connection)),
                 (Obstacle::NoBackend, self.servers(connection).is_empty()),
             ],
             (Some(client), Target::Host { .. } | Target::Outside(_) | Target::Named) => {
@@ -162,16 +172,27 @@ impl Model {
     }
 
     /// Whether a container of `service` accepts `client` on a network.
-    fn admits(&self, client: &Container, service: usize, network: Network, port: u16) -> bool {
+    fn admits(
+        &self,
+        client: &Container,
+        service: usize,
+        network: Network,
+        connection: &Connection,
+    ) -> bool {
+        let port = connection.target.port();
         let (service, own) = (&self.services[service], &self.services[client.service]);
         // A service that has left a network has no name there for `allow_from` to match.
         let has_name = !own.is_removed && own.networks.contains(&network);
         let is_published_target = port == PUBLIC_PORT
             && service.ports.keys().any(|key| *key != Binding::Loopback && service.publishes(*key))
             && service.networks.contains(&network);
+        let allows = |AllowedClient(_, name, ports): &AllowedClient| {
+            *name == SERVICES[client.service]
+                && ports.is_none_or(|ports| ports.contains(&(port, connection.protocol)))
+        };
         is_published_target
             || match &service.allow_from {
-                Some(clients) => has_name && clients.contains(&SERVICES[client.service]),
+                Some(clients) => has_name && clients.iter().any(allows),
                 None => !self.networks[&network].is_isolated,
             }
     }
@@ -351,6 +372,12 @@ impl Destination {
         };
         target.fixed_address(connection.family).is_some_and(|ip| contains(range, ip))
             && ports.is_none_or(has_port)
+    }
+}
+
+impl fmt::Display for AllowedClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
     }
 }
 

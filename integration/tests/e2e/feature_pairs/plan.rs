@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::connections::hosts;
 use super::model::{
-    Binding, Container, DESTINATIONS, Destination, Model, Network, NetworkSettings, SERVICES,
-    SOURCES, Service,
+    AllowedClient, Binding, CLIENTS, Container, DESTINATIONS, Destination, Model, Network,
+    NetworkSettings, SERVICES, SOURCES, Service,
 };
 use crate::dice::Dice;
 
@@ -46,7 +46,7 @@ pub(super) enum Step {
 
 #[derive(Clone, Debug)]
 pub(super) enum ServiceEdit {
-    AllowFrom(Option<Vec<&'static str>>),
+    AllowFrom(Option<Vec<AllowedClient>>),
     AllowTo(Option<Vec<Destination>>),
     Sources(Option<Vec<&'static str>>),
     Port(Binding, bool),
@@ -245,7 +245,7 @@ fn first_model(dice: &mut Dice) -> Model {
         services.push(Service {
             is_removed: false,
             networks: networks.into_iter().collect(),
-            allow_from: toss(dice).then(|| subset(dice, &SERVICES)),
+            allow_from: toss(dice).then(|| subset(dice, &CLIENTS)),
             allow_to: toss(dice).then(|| subset(dice, &DESTINATIONS)),
             sources: toss(dice).then(|| subset(dice, &SOURCES)),
             ports: (0..2).map(|_| (dice.pick(&Binding::ALL), dice.roll(4) > 0)).collect(),
@@ -308,7 +308,7 @@ fn draw_edit(dice: &mut Dice, model: &Model, index: usize) -> Step {
     let of_network = |edit| Step::EditNetwork(network, edit);
     match dice.roll(6) {
         0 => {
-            of_service(ServiceEdit::AllowFrom(edited(dice, service.allow_from.as_ref(), &SERVICES)))
+            of_service(ServiceEdit::AllowFrom(edited(dice, service.allow_from.as_ref(), &CLIENTS)))
         }
         1 => {
             of_service(ServiceEdit::AllowTo(edited(dice, service.allow_to.as_ref(), &DESTINATIONS)))

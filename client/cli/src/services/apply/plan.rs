@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::Context as _;
 use api::client::{Client, ClientError};
 use api::compose::PROJECT;
 use api::error::Failure;
@@ -9,8 +10,14 @@ use api::types::{ApplyAnswer, ApplyRequest};
 use codes::ErrorCode;
 use compose::Stack;
 
-/// Refuses a stack whose restrictions would not apply with the cluster's networks.
+use crate::agent_level::require_level_7_agent;
+
+/// Refuses a stack whose restrictions would not apply with the cluster's agent or networks.
 pub(super) async fn check_restrictions(client: &Client, stack: &Stack) -> anyhow::Result<()> {
+    if let Some(service) = stack.services.values().find(|service| service.has_allowed_ports()) {
+        let what = format!("service {} has ports in `allow_from`", service.name);
+        require_level_7_agent(client).await.context(what)?;
+    }
     if !stack.depends_on_cluster() {
         return Ok(());
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use api::compose::{gateway_order, host_binding};
 use api::types::{NetworkRequest, ServiceRequest};
-use types::spec::AllowList;
+use types::spec::{AllowList, ClientList};
 
 use super::networks::Networks;
 
@@ -64,7 +64,7 @@ impl<'a> Access<'a> {
             && exposed.attached().any(is_opened)
             && exposed.accepts_allow_from()
         {
-            let clients = join(&self.service.allow_from, &next.service.allow_from);
+            let clients = join_clients(&self.service.allow_from, &next.service.allow_from);
             definition.allow_from = Some(clients.unwrap_or_default());
         }
     }
@@ -145,12 +145,22 @@ impl<'a> Access<'a> {
 /// Adds the lists of `other` to those of `definition`. An empty `allow_to` prevails, because only it
 /// excludes the networks' lists.
 pub(super) fn add_lists(definition: &mut ServiceRequest, other: &ServiceRequest) {
-    definition.allow_from = join(&definition.allow_from, &other.allow_from);
+    definition.allow_from = join_clients(&definition.allow_from, &other.allow_from);
     definition.allow_to = if is_empty(&definition.allow_to) || is_empty(&other.allow_to) {
         Some(BTreeSet::new())
     } else {
         join_destinations(&definition.allow_to, &other.allow_to)
     };
+}
+
+/// The `allow_from` of `version`, whose clients also keep their ports of `other`. The containers of
+/// the two versions may listen on different ports.
+pub(in crate::run) fn clients_of(version: &ServiceRequest, other: &ServiceRequest) -> List {
+    let parse = |service: &ServiceRequest| ClientList::parse(service.allow_from.as_ref()?).ok();
+    match (parse(version), parse(other)) {
+        (Some(own), Some(other)) => Some(own.with_ports_of(&other).texts()),
+        _ => version.allow_from.clone(),
+    }
 }
 
 fn is_physical(network: &NetworkRequest) -> bool {
@@ -164,6 +174,11 @@ fn is_empty(list: &List) -> bool {
 /// The entries of those lists that are set.
 fn join(first: &List, second: &List) -> List {
     first.iter().chain(second).cloned().reduce(|first, second| &first | &second)
+}
+
+/// As [`join`], but returns `second` if the result would have too many ports.
+fn join_clients(first: &List, second: &List) -> List {
+    join(first, second).filter(|list| ClientList::parse(list).is_ok()).or_else(|| second.clone())
 }
 
 /// As [`join`], but returns `second` if the result would be too long.

@@ -11,7 +11,7 @@ use super::undo::stays;
 use crate::model::{Container, New, State};
 use crate::output::all;
 use crate::plan::data::known_paths;
-use crate::run::definitions::{Transition, without_switch};
+use crate::run::definitions::{Transition, clients_of, without_switch};
 use crate::run::update::{Phase, StepState, Task};
 
 impl<'a> ServiceRollback<'_, 'a> {
@@ -191,7 +191,7 @@ fn with_old_lists(forward: Transition<'_>, tasks: &[&Task<'_>]) -> ServiceReques
         new.allow_to.clone_from(&forward.old.allow_to);
     }
     if may_lift || forward.old.allow_from.is_some() {
-        new.allow_from.clone_from(&forward.old.allow_from);
+        new.allow_from = clients_of(forward.old, forward.new);
     }
     new
 }
