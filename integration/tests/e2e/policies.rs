@@ -1,5 +1,6 @@
 //! Network policies, enforced on every host.
 
+pub(crate) mod learning;
 mod packets;
 
 use std::time::Duration;
@@ -16,7 +17,17 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may),
         Scenario::new("policies::apply_to_every_kind_of_packet", 2, packets::every_kind),
         Scenario::new("policies::a_file_says_who_may_connect", 2, a_file_says),
-        Scenario::new("policies::learned_policies_isolate_a_network_without_an_outage", 2, learnt),
+        Scenario::new(
+            "policies::learned_policies_isolate_a_network_without_an_outage",
+            2,
+            learning::open_network,
+        ),
+        Scenario::new(
+            "policies::learned_policies_open_no_isolated_endpoint",
+            2,
+            learning::partly_isolated,
+        )
+        .full_tier(),
         Scenario::new("policies::apply_to_docker_containers", 2, containers).needs(&docker),
     ];
     scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).collect()
@@ -193,34 +204,6 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     refused(&other, "db")?;
     h1.overlayd(&["policy", "isolate", "shop_back", "--undo"])?.ok()?;
     reaches(&other, "db")
-}
-
-fn learnt(lab: &Lab) -> Result<()> {
-    lab.form_cluster()?;
-    let (h1, h2) = (lab.host(1), lab.host(2));
-    h1.overlayd(&["network", "create", "app"])?.ok()?;
-    h2.expect_network("app")?;
-    let db = h2.run("app", "db", SERVER)?;
-    let web = h1.run("app", "web", SERVER)?;
-    let other = h2.run("app", "other", SERVER)?;
-    for (client, server) in [(&other, "web"), (&web, "db"), (&db, "other")] {
-        reaches(client, server)?;
-    }
-    let mut learning = h1.spawn(&["policy", "learn", "app", "--for", "4s"])?;
-    while learning.is_running()? {
-        for (client, server) in [(&web, "db"), (&db, "other")] {
-            client.curl(&format!("http://{server}/"))?;
-        }
-    }
-    let script = learning.wait(SOON)?.ok()?;
-    ensure!(!script.contains("other web"), "that was before: {script}");
-    let overlayd = integration::binary()?;
-    let script = script.replace("overlayd ", &format!("{} ", overlayd.display()));
-    h1.exec(&["sh", "-ec", &script])?;
-    refused(&other, "web")?;
-    refused(&web, "other")?;
-    reaches(&web, "db")?;
-    reaches(&db, "other")
 }
 
 fn containers(lab: &Lab) -> Result<()> {

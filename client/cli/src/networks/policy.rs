@@ -116,6 +116,8 @@ pub enum PolicyCommand {
     },
     /// Record a network's connections, and print the policies that allow them
     ///
+    /// It prints YAML for deployed stacks, whose other networks it records too, and commands for
+    /// other endpoints. Apply them in the printed order.
     /// Each container with outbound connections also gets an allow-to list. Connections that do not
     /// occur during the recording are not covered.
     Learn {

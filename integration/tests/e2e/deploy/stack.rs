@@ -12,6 +12,7 @@ mod host_name;
 mod images;
 mod jobs;
 mod known_data;
+mod learning;
 mod listings;
 mod logs;
 mod names;
@@ -77,6 +78,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         oracle::scenarios,
         jobs::scenarios,
         known_data::scenarios,
+        learning::scenarios,
         listings::scenarios,
         logs::scenarios,
         names::scenarios,
