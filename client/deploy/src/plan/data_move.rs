@@ -260,6 +260,16 @@ fn check_siblings(
             .because_of(limit)
             .hint("choose another node, or first deploy a file without that limit"));
     }
+    // `add_containers` could never move these slots again.
+    if let Some(target) = service.anonymous_targets().find(|path| !service.deploy.is_portable(path))
+    {
+        return Err(failure
+            .because_of(format!(
+                "slots that share a node cannot move again with their anonymous volumes at {}",
+                escape_untrusted(target)
+            ))
+            .hint("choose another node, or first copy the data into a named volume with `{{.Task.Slot}}` in its name"));
+    }
     // A slot without a container, or with two, could get the anonymous volumes of another.
     let present = of.containers.iter().filter(|own| own.node == to).count();
     if service.kind != Kind::Job && present != of.recorded(to) {

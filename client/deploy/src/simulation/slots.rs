@@ -17,12 +17,9 @@ use crate::model::SLOT_LABEL;
 /// Moves slot 2 to the host of slot 1.
 const JOIN: Command = Command::MoveDataFrom("db", "h2", "h1");
 
-/// A Swarm file with two slots, each with its own named and anonymous volume.
+/// A Swarm file with two slots, each with its own named volume.
 fn members(page: &str) -> Value {
-    let volumes = json!([
-        {"type": "volume", "source": "data", "target": "/data"},
-        {"type": "volume", "target": "/cache"},
-    ]);
+    let volumes = json!([{"type": "volume", "source": "data", "target": "/data"}]);
     let db = service(page, json!({"volumes": volumes, "deploy": replicas(2)}));
     let named = json!({"data": {"name": "shop_data-{{.Task.Slot}}"}});
     swarm(json!({"services": {"db": db}, "volumes": named}))
@@ -62,30 +59,27 @@ fn check<'a>(start: &State, Outcome { state, output, .. }: &'a Outcome) -> &'a s
 
 #[test]
 fn a_slot_joins_another_after_any_fault() {
-    let mut only_anonymous = members("one");
-    only_anonymous["services"]["db"]["volumes"].as_array_mut().expect("mounts").remove(0);
-    for file in [members("one"), only_anonymous].map(File::new) {
-        with_paused_clock(async {
-            let start = deployed(&file).await;
-            let moved = succeeds(&start, JOIN, &file).await;
-            assert_eq!(check(&start, &moved), "h1");
-            let again = succeeds(&moved.state, Command::Save, &file).await;
-            assert!(again.output.contains("up to date"), "{}", again.output);
-            succeeds(&moved.state, Command::ClearNode("h2"), &file).await;
+    with_paused_clock(async {
+        let file = File::new(members("one"));
+        let start = deployed(&file).await;
+        let moved = succeeds(&start, JOIN, &file).await;
+        assert_eq!(check(&start, &moved), "h1");
+        let again = succeeds(&moved.state, Command::Save, &file).await;
+        assert!(again.output.contains("up to date"), "{}", again.output);
+        succeeds(&moved.state, Command::ClearNode("h2"), &file).await;
 
-            for (number, fault) in fault_points(&moved) {
-                let failed = run_unwatched(&start, JOIN, &file, Some((number, fault))).await;
-                println!("{fault:?} at {}", failed.steps[number].0);
-                if failed.output.contains("was rolled back") {
-                    assert_eq!(check(&start, &failed), "h2");
-                }
-                assert_eq!(check(&start, &succeeds(&failed.state, JOIN, &file).await), "h1");
-                if fault == Fault::Death {
-                    check(&start, &succeeds(&failed.state, Command::Save, &file).await);
-                }
+        for (number, fault) in fault_points(&moved) {
+            let failed = run_unwatched(&start, JOIN, &file, Some((number, fault))).await;
+            println!("{fault:?} at {}", failed.steps[number].0);
+            if failed.output.contains("was rolled back") {
+                assert_eq!(check(&start, &failed), "h2");
             }
-        });
-    }
+            assert_eq!(check(&start, &succeeds(&failed.state, JOIN, &file).await), "h1");
+            if fault == Fault::Death {
+                check(&start, &succeeds(&failed.state, Command::Save, &file).await);
+            }
+        }
+    });
 }
 
 #[test]
@@ -104,15 +98,17 @@ fn a_slot_that_cannot_start_returns_without_its_sibling() {
 }
 
 #[test]
-fn slots_that_would_share_a_volume_or_a_port_stay_apart() {
+fn slots_that_would_share_a_volume_or_a_port_or_could_not_move_again_stay_apart() {
     let mut common_volume = members("one");
     common_volume["volumes"]["data"] = json!({});
     let ports = json!([{"target": 80, "published": 80, "mode": "host"}]);
+    let anonymous = json!([{"type": "volume", "target": "/cache"}]);
     let limited = json!({"replicas": 2, "placement": {"max_replicas_per_node": 1}});
     for (file, reason) in [
         (common_volume, "its own copy of the volume shop_data"),
         (with(members("one"), "ports", ports), "a host port"),
         (with(members("one"), "deploy", limited), "`max_replicas_per_node` is 1"),
+        (with(members("one"), "volumes", anonymous), "anonymous volumes at /cache"),
     ] {
         with_paused_clock(async {
             let file = File::new(file);
