@@ -11,7 +11,36 @@ use api::error::Failure;
 use super::Host;
 use super::logs::{LogQuery, LogStream};
 use super::operation::HostOperation;
-use crate::model::{Container, ServiceName};
+use crate::model::{Container, ReplicaName, ReplicaSelector, ServiceName};
+
+/// What the name of a log's file says about its container.
+pub(crate) struct SavedLog {
+    /// The service's key.
+    pub(crate) key: String,
+    /// The service's full name.
+    service: String,
+    slot: Option<u32>,
+    node: String,
+    id: String,
+}
+
+impl SavedLog {
+    fn parse(file: &str, project: &str, node: &str) -> Option<Self> {
+        let [key, _, number, id] = Vec::from_iter(file.split('@'))[..] else { return None };
+        Some(Self {
+            key: key.to_owned(),
+            service: format!("{project}_{}", ServiceName::new(key)),
+            slot: number.split_once('.').and_then(|(_, slot)| slot.parse().ok()),
+            node: node.to_owned(),
+            id: id.to_owned(),
+        })
+    }
+
+    pub(crate) fn is_selected_by(&self, selector: &ReplicaSelector) -> bool {
+        let Self { service, slot, node, id, .. } = self;
+        selector.selects(ReplicaName { service, slot: *slot, is_standby: false, node }, id)
+    }
+}
 
 impl Host {
     /// Saves the log of a container that the run `run_id` is about to remove.
@@ -35,12 +64,14 @@ impl Host {
         result.map_err(self.cannot(&format!("save the log of {}", container.replica())))
     }
 
-    /// The service of each saved log.
-    pub(crate) async fn services_with_saved_logs(&self) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn list_saved_logs(&self) -> Result<Vec<SavedLog>, Failure> {
         let list = HostOperation::ListDirectory { directory: self.log_directory() };
         let files = self.shell.query(&list).await;
         let files = files.map_err(self.cannot("list the saved logs"))?;
-        Ok(files.lines().filter_map(|file| Some(file.split_once('@')?.0.to_owned())).collect())
+        Ok(files
+            .lines()
+            .filter_map(|file| SavedLog::parse(file, &self.project, &self.name))
+            .collect())
     }
 
     /// Reads the saved logs in time order.
@@ -70,6 +101,21 @@ mod tests {
 
     use super::*;
     use crate::host::shell::Shell;
+
+    #[test]
+    fn a_saved_log_is_selected_only_by_its_replica() {
+        for (file, text, expected) in [
+            ("db@r1@7.2@abcdef", "db.2", true),
+            ("db@r1@7.2@abcdef", "db.7", false),
+            ("db@r1@7@abcdef", "db.h1.abcd", true),
+            ("db@r1@7@abcdef", "db.h2", false),
+        ] {
+            let log = SavedLog::parse(file, "shop", "h1").expect("a log");
+            let find = |key: &str| (key == "db").then_some("shop_db");
+            let (_, selector) = ReplicaSelector::parse(text, find).expect("a replica");
+            assert_eq!(log.is_selected_by(&selector), expected, "{text}");
+        }
+    }
 
     #[tokio::test]
     async fn saved_logs_are_private_bounded_and_replaced_by_the_next_run() -> io::Result<()> {

@@ -133,7 +133,8 @@ impl<'a> Forwarder<'a> {
         Ok((backend, node.clone()))
     }
 
-    /// The replicas of the service's `backends`. They are read again when those have changed.
+    /// The replicas of the service's `backends`. They are read again when those have changed, and
+    /// while the named replica is not among them, because its host may have been unreadable.
     async fn replicas(&self, backends: &[Backend]) -> Result<Rc<BackendReplicas>, Failure> {
         let Target { project, service, replica, .. } = self.target;
         let mut ssh = self.target.ssh.clone();
@@ -143,7 +144,10 @@ impl<'a> Forwarder<'a> {
         }
         let mut known = self.replicas.lock().await;
         let ids = BTreeSet::from_iter(backends.iter().map(|backend| backend.id.clone()));
-        if known.0 != ids {
+        let is_missing = replica.as_ref().is_some_and(|selector| {
+            !backends.iter().any(|backend| known.1.is_selected(backend, selector))
+        });
+        if known.0 != ids || is_missing {
             let read =
                 BackendReplicas::read(self.client, project, service, &ssh, self.cluster.output);
             *known = (ids, Rc::new(Box::pin(read).await?));

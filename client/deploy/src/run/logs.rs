@@ -120,23 +120,27 @@ async fn find_logs<'a>(
 ) -> Result<Sources<'a>, Failure> {
     let listings = fleet.hosts.iter().map(async |host| {
         if options.previous {
-            return Ok((host.services_with_saved_logs().await?, Vec::new()));
+            let saved = host.list_saved_logs().await?;
+            let keys = Vec::from_iter(saved.iter().map(|log| log.key.clone()));
+            return Ok((keys, Vec::new(), saved));
         }
         let containers = host.all_containers().await?;
         let keys = Vec::from_iter(containers.iter().map(|container| container.service.clone()));
-        Ok::<_, Failure>((keys, containers))
+        Ok::<_, Failure>((keys, containers, Vec::new()))
     });
     let mut hosts = Vec::new();
     let mut found = BTreeSet::new();
     let mut containers = Vec::new();
+    let mut saved_logs = Vec::new();
     for (host, listing) in fleet.hosts.iter().zip(join_all(listings).await) {
-        let (keys, listed) =
+        let (keys, listed, saved) =
             listing.inspect_err(|failure| cluster.output.warn(failure)).unwrap_or_default();
         if !keys.is_empty() {
             hosts.push(host);
         }
         found.extend(keys);
         containers.extend(listed);
+        saved_logs.extend(saved);
     }
     if found.is_empty() {
         return Err(no_logs(cluster, options.services.first(), options.previous).await?);
@@ -154,7 +158,8 @@ async fn find_logs<'a>(
             continue;
         }
         let parsed = ReplicaSelector::parse(text, find_service).filter(|(_, selector)| {
-            options.previous || containers.iter().any(|own| own.is_selected_by(selector))
+            containers.iter().any(|own| own.is_selected_by(selector))
+                || saved_logs.iter().any(|log| log.is_selected_by(selector))
         });
         let Some((service, selector)) = parsed else {
             return Err(no_logs(cluster, Some(text), options.previous).await?);

@@ -138,6 +138,7 @@ fn slots(lab: &Lab) -> Result<()> {
     ensure!(!follower.stdout().contains("shop_db.1"), "{}", follower.stdout());
     let saved = run("service logs --previous shop_db.1")?.ok()?;
     ensure!(saved.trim() == "h1 shop_db.1 | slot 1", "{saved}");
+    run("service logs --previous shop_db.3")?.explains(1, &["no saved logs"])?;
     Ok(())
 }
 
