@@ -421,6 +421,10 @@ pub struct DockerDaemon {
     /// The IDs of its `bridge`, `host` and `none` networks, which tell it from other daemons. Empty
     /// if Docker does not run.
     pub builtin_networks: BTreeSet<String>,
+    /// Whether the node shows no trace of Docker, not even of a stopped one. Agents before 0.6.0 do
+    /// not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub absent: bool,
     /// The directory in which its users keep releases and copied files. Agents before 0.5.0 have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_directory: Option<String>,

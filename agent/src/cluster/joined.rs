@@ -24,6 +24,7 @@ use super::events::Events;
 use super::locks::MemberLocks;
 use super::probe_history::ProbeHistory;
 use super::tunnels::ProbeReport;
+use crate::docker_engine::DockerTraces;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
@@ -106,6 +107,7 @@ pub(crate) struct HostAccess {
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
+    pub(crate) docker_traces: DockerTraces,
     pub(crate) shared_directory: PathBuf,
     pub(crate) run_dir: PathBuf,
     pub(crate) api_socket: PathBuf,

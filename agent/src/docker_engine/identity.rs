@@ -43,7 +43,8 @@ pub(crate) async fn identify_on(joined: &Joined, name: &str) -> Result<DockerDae
 pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
     let socket = &joined.host.docker_socket;
     if !is_up(socket) {
-        return Ok(DockerDaemon::default());
+        let absent = !joined.host.docker_traces.exist();
+        return Ok(DockerDaemon { absent, ..DockerDaemon::default() });
     }
     let filters = Some([("type".to_owned(), vec!["builtin".to_owned()])].into());
     let listed =
@@ -57,6 +58,7 @@ pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
     let node = joined.state().node_name(joined.id);
     Ok(DockerDaemon {
         builtin_networks,
+        absent: false,
         shared_directory: offer_shared_directory(joined),
         discovery_directory: discovery.ok().and_then(|path| path.to_str().map(str::to_owned)),
         prepared_stacks: shared_directory::prepared_stacks(&joined.host.shared_directory, &node),

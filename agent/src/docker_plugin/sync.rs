@@ -125,6 +125,7 @@ impl Synchronizer {
     /// Synchronizes after every possible change, until the connection to Docker closes.
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
+        self.joined.host.docker_traces.record();
         self.agent.docker.client.send_replace(Some(docker.clone()));
         self.agent
             .docker

@@ -19,6 +19,7 @@ use crate::cluster::event_sources::Baseline;
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
 use crate::dataplane::path_mtu;
+use crate::docker_engine::DockerTraces;
 use crate::endpoints::cleanup;
 use crate::host::netns;
 use crate::host::own_ports::OwnPorts;
@@ -145,6 +146,7 @@ async fn start(
             unreachable: agent.backends.unreachable.subscribe(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
+            docker_traces: DockerTraces::new(&agent.config),
             shared_directory: crate::shared_directory(&agent.config.data_dir),
             run_dir: agent.run_dir().to_owned(),
             api_socket: agent.config.api_socket(),

@@ -130,6 +130,7 @@ impl Member {
                 dns_upstreams: Vec::new(),
                 run_dir: dir.path().to_owned(),
                 docker_socket: dir.path().join("docker.sock"),
+                docker_traces: Default::default(),
                 shared_directory: dir.path().join("shared"),
                 api_socket: dir.path().join("api.sock"),
                 own_ports: Default::default(),

@@ -15,6 +15,7 @@
 //! | `reserve` | 0600 | disk space for rewriting `local` |
 //! | `containers/` | 0700 | the settings and images of the deployed containers |
 //! | `events` | 0600 | the event log |
+//! | `docker.seen` | 0600 | nothing; exists once this host's Docker has responded |
 //! | `restored` | 0600 | nothing; exists from a restore until the database is confirmed |
 //! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
 

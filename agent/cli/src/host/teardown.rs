@@ -235,7 +235,7 @@ const RUN_FILES: [&str; 19] = [
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because
 /// it belongs to the cluster.
-const DATA_FILES: [&str; 20] = [
+const DATA_FILES: [&str; 21] = [
     "passport",
     "passport.left",
     "advertise",
@@ -253,6 +253,7 @@ const DATA_FILES: [&str; 20] = [
     "tunnel.key",
     "tunnel.time",
     "hub.time",
+    "docker.seen",
     "reserve",
     "restored",
     "lock",

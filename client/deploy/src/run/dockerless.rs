@@ -1,9 +1,10 @@
 //! Finds the members without Docker, such as machines that only join the networks. Commands leave
 //! them out.
 //!
-//! An agent reports only that no Docker runs. A node that the records give a container or data is
-//! therefore a host with a broken Docker, and so is any node in doubt. The agent of a node that is
-//! down cannot be asked, so deployments keep its last answer in a node label.
+//! A stopped Docker may have volumes that no record shows, so the agent must report that Docker is
+//! absent. A node that the records give a container or data is still a host with a broken Docker,
+//! and so is any node in doubt. The agent of a node that is down cannot be asked, so deployments
+//! keep its last answer in a node label.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,18 +50,18 @@ pub(super) async fn find(
     Ok(found)
 }
 
-/// Labels the `dockerless` ones of the `nodes`, and removes the label where Docker `works`.
+/// Labels the `dockerless` ones of the `nodes`, and removes the label from the others.
 pub(super) async fn update_labels(
     cluster: &Cluster<'_>,
     nodes: &[Node],
     dockerless: &BTreeSet<String>,
-    works: impl Fn(&str) -> bool,
 ) {
     for node in nodes {
         let mut request = NodeLabelsRequest::default();
-        if dockerless.contains(&node.name) && !is_labelled(node) {
+        let lacks_docker = dockerless.contains(&node.name);
+        if lacks_docker && !is_labelled(node) {
             request.add.insert(DOCKER_LABEL.into(), NONE.into());
-        } else if works(&node.name) && is_labelled(node) {
+        } else if !lacks_docker && is_labelled(node) {
             request.remove.insert(DOCKER_LABEL.into());
         } else {
             continue;
@@ -76,7 +77,7 @@ fn is_labelled(node: &Node) -> bool {
 
 async fn reports_no_docker(cluster: &Cluster<'_>, node: &Node) -> bool {
     let answer = timeout(AGENT_TIMEOUT, cluster.agent.docker_daemon(&node.name)).await;
-    matches!(answer, Ok(Ok(daemon)) if daemon.builtin_networks.is_empty())
+    matches!(answer, Ok(Ok(daemon)) if daemon.absent)
 }
 
 /// Whether a service has, or may have left, a container or data on `node`.

@@ -261,8 +261,7 @@ impl Fleet {
 
     /// Records which members have no Docker, for the time when they are down.
     pub(super) async fn record_dockerless(&self, cluster: &Cluster<'_>) {
-        let works = |node: &str| self.host(node).is_ok();
-        dockerless::update_labels(cluster, &self.nodes, &self.dockerless, works).await;
+        dockerless::update_labels(cluster, &self.nodes, &self.dockerless).await;
     }
 
     pub(super) fn local_first(&self) -> Vec<&Host> {

@@ -84,20 +84,21 @@ impl Prepared {
         let hashes = compose_hashes(&shell, cluster.project, &config, &world).await?;
         let mut project = project::build(&input.stack, &config, &hashes, &base, variables)?;
         project.notices.extend(env_files.notices(&config));
+        let local_only = options.ssh.is_none();
+        let deploys = !options.dry_run && options.prepare.is_none();
+        // A node that has got Docker loses its label even if that Docker blocks this deployment.
+        if deploys && !local_only {
+            Box::pin(fleet.record_dockerless(cluster)).await;
+        }
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let services = options.services.clone();
-        let local_only = options.ssh.is_none();
         if let Some(replay) = &input.replay {
             let skipped = replay.skipped(&project, &world);
             project.notices.extend(skipped);
         }
         let follows_unfinished_move =
             world.moves.pending.is_some() || !world.moves.incomplete.is_empty();
-        let deploys = !options.dry_run && options.prepare.is_none();
-        if deploys && !local_only {
-            Box::pin(fleet.record_dockerless(cluster)).await;
-        }
         // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;

@@ -342,7 +342,11 @@ impl Agent for World {
             ..DockerDaemon::default()
         };
         self.request(format!("read the daemon of {node}"), |state| {
-            Ok(if state.without_docker.contains(node) { DockerDaemon::default() } else { daemon })
+            let absent = state.without_docker.contains(node);
+            if absent || state.stopped_docker.contains(node) {
+                return Ok(DockerDaemon { absent, ..DockerDaemon::default() });
+            }
+            Ok(daemon)
         })
         .await
     }

@@ -60,7 +60,32 @@ fn a_member_without_docker_blocks_nothing_while_it_is_down_and_may_get_docker_la
 }
 
 #[test]
-fn a_host_with_containers_or_data_blocks_while_its_docker_is_down() {
+fn a_stopped_docker_blocks_without_any_record() {
+    with_paused_clock(async {
+        let mut state = State::new();
+        state.stopped_docker.insert("h2");
+        let file = File::new(with(database("one"), "x-overlayd", json!({})));
+        let refusal = ["cannot use Docker on h2", "--skip-host h2"];
+        let refused = fails(&state, Command::Save, &file, &refusal).await;
+        assert!(nodes(&refused.state).is_empty());
+        assert!(refused.state.labels.is_empty());
+    });
+}
+
+#[test]
+fn a_member_loses_its_label_even_if_its_new_docker_is_stopped() {
+    with_paused_clock(async {
+        let file = File::new(global("one"));
+        let mut state = succeeds(&with_office(), Command::Save, &file).await.state;
+        state.without_docker.clear();
+        state.stopped_docker.insert("h3");
+        let refused = fails(&state, Command::Save, &file, &["cannot use Docker on h3"]).await;
+        assert!(refused.state.labels["h3"].is_empty());
+    });
+}
+
+#[test]
+fn a_host_with_containers_or_data_blocks_even_if_its_agent_finds_no_docker() {
     with_paused_clock(async {
         let refusal = ["cannot use Docker on h2", "--skip-host h2"];
         for file in [web("one"), failing_over("one")].map(File::new) {

@@ -16,7 +16,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
     use HostOperation::*;
     match operation {
         Preflight => vec![Action::new("Preflight", |call, state| {
-            if state.without_docker.contains(call.node) {
+            if state.without_docker.contains(call.node) || state.stopped_docker.contains(call.node)
+            {
                 return Err("Cannot connect to the Docker daemon".into());
             }
             Ok(lines(["0", "root", call.node, "x86_64", "/root"]))

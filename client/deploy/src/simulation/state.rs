@@ -113,8 +113,10 @@ pub(super) struct State {
     pub(super) down: BTreeSet<&'static str>,
     /// The state with which the agent lists them.
     pub(super) down_liveness: &'static str,
-    /// The nodes whose agents are up, but on which no Docker runs.
+    /// The nodes whose agents are up, and find no trace of Docker.
     pub(super) without_docker: BTreeSet<&'static str>,
+    /// The nodes whose agents are up, but whose Docker is stopped.
+    pub(super) stopped_docker: BTreeSet<&'static str>,
     /// The labels by node.
     pub(super) labels: BTreeMap<String, BTreeMap<String, String>>,
     /// The drained nodes. Their backends get no traffic.
@@ -150,6 +152,7 @@ impl State {
             down: BTreeSet::new(),
             down_liveness: "down",
             without_docker: BTreeSet::new(),
+            stopped_docker: BTreeSet::new(),
             labels: BTreeMap::new(),
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
