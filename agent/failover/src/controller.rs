@@ -14,6 +14,7 @@ use crate::inputs::Inputs;
 use crate::recreation::Inventory;
 use crate::standby::{Position, StandbyTimers};
 use crate::tasks::{self, Tasks};
+use crate::turns::Turn;
 use crate::unhealthy::Restarts;
 
 /// The result of one step.
@@ -164,7 +165,8 @@ impl Controller {
             history.restarts = Restarts::default();
             return None;
         }
-        history.restarts.step(container, self.clock).then_some(Action::Restart)
+        let turn = || Turn::for_container(container, self.node, inputs);
+        history.restarts.step(container, turn, self.clock).then_some(Action::Restart)
     }
 
     /// Whether the container is a replica that Docker has left stopped, and the records want it.

@@ -12,6 +12,7 @@ mod recreation;
 mod standby;
 mod tasks;
 mod timer;
+mod turns;
 mod unhealthy;
 
 pub use action::Action;

@@ -6,6 +6,7 @@ use types::Backoff;
 
 use crate::container::{Container, Status};
 use crate::timer::Timer;
+use crate::turns::Turn;
 
 /// The restarts of one container.
 #[derive(Debug, Default)]
@@ -14,11 +15,18 @@ pub(crate) struct Restarts {
     recovered: Timer,
     /// The number of restarts since the container last stayed healthy.
     count: u32,
+    /// While a restart is due: the fewest containers that have been ahead of it, and since when.
+    queued: Option<(usize, Duration)>,
 }
 
 impl Restarts {
-    /// Whether to restart the container now.
-    pub(crate) fn step(&mut self, container: &Container, now: Duration) -> bool {
+    /// Whether to restart the container now. `turn` is called only while a restart is due.
+    pub(crate) fn step(
+        &mut self,
+        container: &Container,
+        turn: impl FnOnce() -> Turn,
+        now: Duration,
+    ) -> bool {
         let needs_restart = container.is_restart_pending
             || container.is_unhealthy && container.status == Status::Running;
         self.unhealthy.observe(needs_restart, now);
@@ -29,10 +37,24 @@ impl Restarts {
         // Its owner has restarted, or an interrupted agent may have left the container stopped.
         let is_resumed = container.is_restart_pending && self.count == 0;
         let is_due = is_resumed || self.unhealthy.has_reached(BACKOFF.delay(self.count), now);
-        if is_due {
-            *self = Self { count: self.count + 1, ..Self::default() };
+        if !is_due {
+            self.queued = None;
+            return false;
         }
-        is_due
+        // A restart that has begun has had its turn.
+        if !container.is_restart_pending && !self.has_waited(turn(), now) {
+            return false;
+        }
+        *self = Self { count: self.count + 1, ..Self::default() };
+        true
+    }
+
+    /// The wait begins again whenever the queue advances, so that the next container does not
+    /// restart together with the one before it.
+    fn has_waited(&mut self, Turn { ahead, wait }: Turn, now: Duration) -> bool {
+        self.queued.take_if(|(fewest, _)| ahead < *fewest);
+        let (_, since) = *self.queued.get_or_insert((ahead, now));
+        now - since >= wait
     }
 
     pub(crate) fn is_waiting(&self) -> bool {

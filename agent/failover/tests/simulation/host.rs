@@ -69,7 +69,8 @@ impl Workload {
 /// What a node has written.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct Log {
-    running: Vec<(Container, Health)>,
+    /// The containers with their health, and the second of their start.
+    running: Vec<(Container, Health, u64)>,
     pub(crate) report: FailoverReport,
 }
 
@@ -160,7 +161,9 @@ impl Host {
         // Without Docker, an agent does not delete the endpoints of its containers.
         if self.has_docker {
             let running = self.workloads.iter().filter(|workload| workload.runs());
-            log.running = running.map(|own| (own.container.clone(), own.health())).collect();
+            let started_s = |own: &Workload| (self.clock_s - i64::from(own.uptime_s)).max(0) as u64;
+            log.running =
+                running.map(|own| (own.container.clone(), own.health(), started_s(own))).collect();
         }
         if !self.is_alone && log != self.log {
             (self.log, self.writes) = (log, self.writes + 1);
@@ -224,7 +227,7 @@ impl Host {
         for id in known.map(|endpoint| endpoint.body.id).collect::<BTreeSet<_>>() {
             state.endpoints.remove(&id);
         }
-        for (container, health) in &log.running {
+        for (container, health, started_s) in &log.running {
             let id = EndpointId::from_bytes(container.id.as_bytes()[..16].try_into().expect("16"));
             let body = EndpointBody {
                 id,
@@ -239,7 +242,7 @@ impl Host {
                 endpoint: id,
                 health: *health,
                 draining: container.is_drained,
-                since_unix_ms: 0,
+                since_unix_ms: started_s * 1000,
                 output: String::new(),
                 never_passed: false,
             };

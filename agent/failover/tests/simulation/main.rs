@@ -8,4 +8,5 @@ mod loss;
 mod recreation;
 mod scenarios;
 mod single_copy;
+mod turns;
 mod world;

@@ -367,11 +367,11 @@ fn record_stops_only_the_named_containers_of_its_service_that_have_no_data() {
     assert_eq!(world.run(100), [(0, 0, StopReplaced), (0, 1, StopReplaced)]);
 }
 
-/// Two unhealthy replicas, of which the one on host 0 has `restart_unhealthy`.
+/// Two replicas, of which the one on host 0 is unhealthy and has `restart_unhealthy`.
 fn unhealthy() -> World {
     let mut world = World::new(2, &[0, 1], &[]);
     first_container(&mut world, 0).labels.insert(RESTART_UNHEALTHY.into(), "true".into());
-    (0..2).for_each(|host| first_container(&mut world, host).is_unhealthy = true);
+    first_container(&mut world, 0).is_unhealthy = true;
     world
 }
 
