@@ -40,6 +40,7 @@ mod preflight;
 pub(crate) mod prepare;
 mod prepared;
 pub(crate) mod prune;
+mod quorum;
 mod readiness;
 pub(crate) mod recording;
 pub(crate) mod removal;

@@ -36,6 +36,7 @@ mod outcome;
 mod partial_rollbacks;
 mod preflight;
 mod project;
+mod quorum;
 mod releases;
 mod restarts;
 mod sampling;

@@ -55,6 +55,14 @@ impl StartEmptyArg {
     }
 }
 
+/// The override of the limit on unavailable replicas.
+#[derive(Debug, clap::Args)]
+pub(crate) struct QuorumArg {
+    /// Stop healthy replicas of a service with data even if others are missing or unhealthy
+    #[arg(long)]
+    pub(crate) ignore_quorum: bool,
+}
+
 /// Requires a manager in a cluster of a supported protocol level.
 pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
     require_supported_level(&manager_status(client, command).await?)

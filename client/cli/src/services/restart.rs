@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::client::Client;
 use deploy::{Output, RestartOptions};
 
-use super::hosts::{SshArgs, printer, require_manager};
+use super::hosts::{QuorumArg, SshArgs, printer, require_manager};
 use super::lookup::resolve_replica;
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
@@ -21,6 +21,8 @@ pub struct RestartArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
+    quorum: QuorumArg,
+    #[command(flatten)]
     ssh: SshArgs,
 }
 
@@ -35,7 +37,12 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, io: &mut Io<'_>) -> 
     for batch in resolved.chunk_by(|(a, _), (b, _)| a.project == b.project) {
         let services =
             batch.iter().map(|(found, replica)| (found.service.clone(), replica.clone())).collect();
-        let options = RestartOptions { ssh: ssh.clone(), services, timeout: args.timeout };
+        let options = RestartOptions {
+            ssh: ssh.clone(),
+            services,
+            timeout: args.timeout,
+            ignore_quorum: args.quorum.ignore_quorum,
+        };
         Box::pin(deploy::restart(client, &batch[0].0.project, &options, Output(&print))).await?;
     }
     Ok(0)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::{Deployment, Dialect, Standby};
 
-use super::{Container, ContainerIds, State};
+use super::{Container, ContainerIds, Quorum, State};
 
 /// The part of a project that a command changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub(crate) struct Scope {
     pub(crate) vacate: Option<String>,
     /// Whether the services come from a saved release instead of from files.
     pub(crate) is_replay: bool,
+    /// Whether healthy replicas may stop although others are missing or unhealthy.
+    pub(crate) ignores_quorum: bool,
 }
 
 impl Scope {
@@ -75,6 +77,8 @@ pub(crate) struct ServicePlan {
     pub(crate) key: String,
     /// Why an old container stops before its replacement starts, such as "it is a job".
     pub(crate) stop_first: Option<String>,
+    /// The limit on unavailable replicas, if the service is replicated and has data.
+    pub(crate) quorum: Option<Quorum>,
     /// The containers that were replaced while their node was down. They are removed first.
     pub(crate) fenced: Vec<Container>,
     pub(crate) steps: Vec<Step>,

@@ -360,6 +360,17 @@ impl World {
         ids.is_some_and(|ids| ids.contains(&container.short_id()))
     }
 
+    /// The number of replicas of the service `key` that its record places on each node. The backends
+    /// stand in for a service that `up` has not deployed.
+    pub(crate) fn placement(&self, key: &str) -> BTreeMap<&str, usize> {
+        if let Some(record) = self.deployments.get(key).filter(|record| !record.nodes.is_empty()) {
+            let counts = record.nodes.iter();
+            return counts.map(|(node, count)| (node.as_str(), *count as usize)).collect();
+        }
+        let backends = self.backends.get(key).into_iter().flatten();
+        backends.map(|(node, ids)| (node.as_str(), ids.len())).collect()
+    }
+
     /// Whether the records place any container.
     pub(crate) fn is_deployed(&self) -> bool {
         self.deployments.values().any(|record| !record.nodes.is_empty())

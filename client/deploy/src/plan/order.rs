@@ -1,9 +1,9 @@
-//! Decides whether an old container stops before its replacement starts.
+//! Decides whether an old container stops before its replacement starts, and how many may stop.
 
 use super::observed::Observed;
 use super::replica_slots::runs;
 use crate::model::{
-    CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Service, Source, Step,
+    CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Quorum, Service, Source, Step,
 };
 
 /// Why the old containers of these steps must stop first.
@@ -38,6 +38,23 @@ pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -
         (None, None) => "that is Swarm's default `order`",
     };
     Some(reason.to_owned())
+}
+
+/// The limit of a replicated service with data, which has `reachable` and `completed` replicas.
+pub(super) fn quorum(of: &Observed<'_>, reachable: usize, completed: usize) -> Option<Quorum> {
+    let Observed { service, world, scope, .. } = of;
+    let is_replicated = !service.deploy.global && !service.must_complete() && of.replicas() > 1;
+    if !is_replicated || service.data_mounts().next().is_none() {
+        return None;
+    }
+    let replicas = if scope.local_only {
+        let mut placement = world.placement(of.key);
+        placement.insert(&world.local, reachable);
+        placement.values().sum()
+    } else {
+        of.replicas().saturating_sub(completed)
+    };
+    Quorum::new(replicas, service.deploy.update.parallelism, scope.ignores_quorum)
 }
 
 /// The target of a writable anonymous volume that both containers of a step have.

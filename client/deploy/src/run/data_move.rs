@@ -20,6 +20,7 @@ use self::copier::Copier;
 pub(super) use self::copier::stop_helpers;
 use super::context::Run;
 use super::fleet::Fleet;
+use super::quorum::check_move;
 use super::rollback::restore;
 use super::update::{Ending, Update};
 use crate::model::{DataMove, ServiceName, State, add_ids};
@@ -117,6 +118,8 @@ impl<'a> Mover<'a> {
             copier.create_volumes().await?;
             copier.copy_ahead().await?;
         }
+        // A replica may have failed during the copy.
+        Box::pin(check_move(run.cluster, run.prepared)).await?;
         stage.set(Stage::Stopped);
         self.unlist_originals().await?;
         run.cluster.confirm_records(&planned.route.from).await?;

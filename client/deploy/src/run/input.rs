@@ -67,6 +67,8 @@ pub struct UpOptions {
     pub services: BTreeSet<String>,
     /// The services that may start without the data that they are known to have.
     pub start_empty: BTreeSet<String>,
+    /// Whether healthy replicas with data may stop although others are missing or unhealthy.
+    pub ignore_quorum: bool,
     /// Whether to stop after the plan.
     pub dry_run: bool,
     /// The live stack to compare with, if the run stops after it has delivered the images.

@@ -6,13 +6,13 @@ use super::cluster::Cluster;
 use super::definitions::Definitions;
 use super::input::Input;
 use super::prepared::Prepared;
-use super::{data_losses, data_move, limits};
+use super::{data_losses, data_move, limits, quorum};
 use crate::host::Host;
 use crate::output::{all, combine, wrap};
 use crate::plan::mounts;
 use crate::release::check_credentials;
 
-/// Refuses a plan that loses data, exceeds a limit, or needs something that a host lacks.
+/// Refuses a plan that loses data or a quorum, exceeds a limit, or needs what a host lacks.
 pub(super) async fn check(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
@@ -36,6 +36,7 @@ pub(super) async fn check(
     }
     data_losses::check_volumes(plan)?;
     check_data(prepared)?;
+    Box::pin(quorum::check_plan(cluster, prepared)).await?;
     // The Compose that has read the files has had its notice.
     for host in
         fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)

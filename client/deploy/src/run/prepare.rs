@@ -114,6 +114,7 @@ impl Prepared {
             Some(replay) => replay.scope(&mut project, &world),
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
         };
+        scope.ignores_quorum = options.ignore_quorum;
         if let Some(group) = &group {
             scope.services.retain(|key| group.keys.contains(key));
         }

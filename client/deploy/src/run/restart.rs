@@ -4,6 +4,7 @@
 //! check gets no traffic until it listens. It also tells a later `up` that the drain is not an
 //! operator's.
 
+mod quorums;
 mod selection;
 
 use std::cell::RefCell;
@@ -17,6 +18,7 @@ use api::error::Failure;
 use api::text::some_of;
 use api::types::{ApplyRequest, Deployment, RunOperation};
 
+use self::quorums::Guards;
 use self::selection::{Group, may_have};
 use super::cluster::Cluster;
 use super::context::Run;
@@ -42,12 +44,15 @@ pub struct RestartOptions {
     pub services: Vec<(String, Option<ReplicaSelector>)>,
     /// How long a container may take to become ready.
     pub timeout: Option<Duration>,
+    /// Whether healthy replicas with data may stop although others are missing or unhealthy.
+    pub ignore_quorum: bool,
 }
 
 /// Restarts the replicas and the running standbys of some services of a project.
 ///
 /// # Errors
-/// A container does not become ready, a step fails, or a host with replicas is down.
+/// A container does not become ready, a step fails, a host with replicas is down, or a service
+/// could lose its quorum.
 pub async fn restart(
     client: &Client,
     project: &str,
@@ -72,7 +77,7 @@ pub(crate) async fn restart_services(
 
 async fn restart_recorded(
     cluster: &Cluster<'_>,
-    RestartOptions { ssh, services, timeout }: &RestartOptions,
+    RestartOptions { ssh, services, timeout, ignore_quorum }: &RestartOptions,
     journal: &Journal,
 ) -> Result<(), Failure> {
     let project = cluster.project;
@@ -89,6 +94,9 @@ async fn restart_recorded(
     };
     fleet.require(is_needed, output)?;
     let groups = selection::groups(world, saved, services, Advice::for_dialect(state.dialect))?;
+    let guards =
+        quorums::guards(cluster, &prepared, &groups, state.releases.last(), *ignore_quorum);
+    let guards = Box::pin(guards).await?;
 
     let history = state.history.unwrap_or_default();
     let intent = Intent::for_restart(fleet.login(), history, state.releases.clone());
@@ -103,7 +111,7 @@ async fn restart_recorded(
         None => format!("{project}_{name}"),
     });
     let names = some_of(&Vec::from_iter(names));
-    let restart = Restart { run, records: world.deployments.clone().into() };
+    let restart = Restart { run, guards, records: world.deployments.clone().into() };
     Box::pin(restart.execute(&groups)).await.map_err(|cause| {
         let hint = "correct the cause, and run the command again";
         wrap(format!("the restart of {names} was stopped"), cause, hint)
@@ -127,6 +135,7 @@ async fn restart_recorded(
 
 struct Restart<'a> {
     run: &'a Run<'a>,
+    guards: Guards<'a>,
     /// The deployment records, as they were last written.
     records: RefCell<ByService<Deployment>>,
 }
@@ -143,8 +152,15 @@ impl<'a> Restart<'a> {
                 self.set_updating(key, true).await?;
             }
             let mut previous = Vec::new();
-            for group in groups {
-                previous = Box::pin(self.restart_group(group, &previous)).await?;
+            for own in groups.chunk_by(|a, b| a.members[0].service == b.members[0].service) {
+                let mut pending = Vec::from_iter(own);
+                while !pending.is_empty() {
+                    let batch = self.take_batch(&mut pending).await?.into_iter();
+                    let restarts =
+                        batch.map(|group| Box::pin(self.restart_group(group, &previous)));
+                    let restarted = all(restarts).await?;
+                    previous = restarted.into_iter().flatten().collect();
+                }
             }
             Ok(())
         };
@@ -155,8 +171,20 @@ impl<'a> Restart<'a> {
         cluster.settle().await.and(prepared.fleet.check_locks())
     }
 
-    /// Restarts a group, unless one of the `previous` containers fails during its drain. Whatever
-    /// fails, its containers return to their services.
+    /// Removes the next group of one service from `pending`. A service with a quorum and no healthy
+    /// replica restarts all its groups together.
+    async fn take_batch<'g, 'c>(
+        &self,
+        pending: &mut Vec<&'g Group<'c>>,
+    ) -> Result<Vec<&'g Group<'c>>, Failure> {
+        let Some(guard) = self.guards.get(pending[0].members[0].service.as_str()) else {
+            return Ok(vec![pending.remove(0)]);
+        };
+        guard.await_batch(self.run, pending, |group| Some(group.members[0]), 1).await
+    }
+
+    /// Restarts a group, unless one of the `previous` containers or a quorum fails during its drain.
+    /// Whatever fails, its containers return to their services.
     async fn restart_group(
         &self,
         group: &Group<'_>,
@@ -170,6 +198,11 @@ impl<'a> Restart<'a> {
                 self.withdraw(container).await?;
             }
             all(previous.iter().map(|replica| replica.wait_until(goal(Duration::ZERO)))).await?;
+            for (key, guard) in &self.guards {
+                if members.iter().any(|member| member.service == *key) {
+                    guard.check(&group.members).await?;
+                }
+            }
             self.restart_members(&mut members).await
         };
         let mut result = restart.await;

@@ -255,6 +255,9 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
             join_all(later.iter().map(|update| guard(update, update.launch()))),
             join_all(immediate.iter().map(|update| guard(update, update.complete())))
         );
+        if let Some(refusal) = wave.iter().find_map(|update| update.halt.borrow().clone()) {
+            run.abort(refusal, OnFailure::Pause);
+        }
     }
     let deferred = updates.iter().filter(|update| is_awaited_last(update, &updates));
     join_all(deferred.map(|update| guard(update, update.complete()))).await;
@@ -278,8 +281,11 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
         return Err(Box::pin(mover.recover(&updates, cause)).await);
     }
     if action == OnFailure::Pause {
-        let message =
-            format!("the update of {name} failed, and is paused as `failure_action` says");
+        let message = if updates.iter().any(|update| update.is_halted()) {
+            format!("the update of {name} is paused, because a replica has failed")
+        } else {
+            format!("the update of {name} failed, and is paused as `failure_action` says")
+        };
         let command = Advice::for_dialect(run.prepared.project.dialect).deploy;
         let mut hint = format!("run `{command}` with corrected or previous files");
         if let Some(release) = run.prepared.last_finished() {

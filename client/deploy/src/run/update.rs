@@ -2,6 +2,7 @@
 
 mod jobs;
 mod listing;
+mod quorum;
 mod records;
 mod restart_limits;
 mod running_standbys;
@@ -26,9 +27,10 @@ pub(super) use self::task::{StepState, Task, TaskProgress};
 use super::context::{Run, tolerate_no_backend};
 use super::definitions::Transition;
 use super::expected_ports::ExpectedPorts;
+use super::quorum::QuorumGuard;
 use super::replica::{Goal, Replica, Role, UNCHECKED_UPTIME};
 use crate::concurrent::join_all;
-use crate::model::{Container, Kind, New, Service, ServicePlan};
+use crate::model::{Condition, Container, Kind, New, Service, ServicePlan};
 use crate::output::all;
 
 /// The update of one service, with the progress that a rollback needs.
@@ -37,6 +39,9 @@ pub(super) struct Update<'a> {
     pub(super) service: &'a Service,
     pub(super) plan: &'a ServicePlan,
     pub(super) tasks: Vec<Task<'a>>,
+    /// Why the quorum permits no further step. The run pauses once the other services of the wave
+    /// are complete, because an abort could leave one of their replicas stopped.
+    pub(super) halt: RefCell<Option<Failure>>,
     phase: Cell<Phase>,
     hand_over: Cell<HandOver>,
     /// Set once the ports of the running containers have been read.
@@ -79,6 +84,7 @@ impl<'a> Update<'a> {
             service,
             plan,
             tasks,
+            halt: RefCell::new(None),
             phase: Cell::new(Phase::Pending),
             hand_over: Cell::new(HandOver::Immediate),
             has_read_ports: OnceCell::new(),
@@ -169,7 +175,11 @@ impl<'a> Update<'a> {
             Some(transition) => self.replace_at_once(transition).await?,
             None => self.replace_in_batches().await?,
         }
-        if self.is_hand_over_deferred() { Ok(()) } else { self.end().await }
+        if self.is_hand_over_deferred() || self.is_halted() { Ok(()) } else { self.end().await }
+    }
+
+    pub(super) fn is_halted(&self) -> bool {
+        self.halt.borrow().is_some()
     }
 
     async fn end(&self) -> Result<(), Failure> {
@@ -225,8 +235,7 @@ impl<'a> Update<'a> {
         }
     }
 
-    /// Adds containers, then replaces them in batches, and removes the surplus last. While one
-    /// batch starts, the previous one's old containers drain, and the next one is created.
+    /// Adds containers, then replaces them in batches, and removes the surplus last.
     async fn replace_in_batches(&self) -> Result<(), Failure> {
         let (duplicates, tasks) = self.tasks.split_at(self.plan.duplicate_count);
         if !duplicates.is_empty() {
@@ -239,8 +248,46 @@ impl<'a> Update<'a> {
         let (first, replacements): (Vec<_>, Vec<_>) = rest.into_iter().partition(|task| {
             task.step.old.is_none() && task.standbys.is_empty() || task.was_started()
         });
+        match QuorumGuard::for_plan(self.run.cluster, self.run.prepared, self.plan) {
+            Some(guard) if self.plan.stop_first.is_some() && !replacements.is_empty() => {
+                Box::pin(self.replace_within_quorum(guard, first, replacements)).await?;
+            }
+            _ => self.replace_in_order(first, replacements).await?,
+        }
+        if self.is_halted() {
+            return Ok(());
+        }
+        self.move_pin().await?;
+        if self.is_hand_over_deferred() {
+            return Ok(());
+        }
+        self.each(removals, |task| self.retire(task)).await
+    }
+
+    fn batch_size(&self) -> usize {
+        match self.service.deploy.update.parallelism {
+            0 => usize::MAX,
+            size => size,
+        }
+    }
+
+    /// Brings up the tasks in `first`, and then the `replacements` in the plan's order. While one
+    /// batch starts, the previous one's old containers drain, and the next one is created.
+    async fn replace_in_order<'t>(
+        &'t self,
+        mut first: Vec<&'t Task<'a>>,
+        mut replacements: Vec<&'t Task<'a>>,
+    ) -> Result<(), Failure> {
+        let existing = self.tasks.iter().filter_map(Task::replica);
+        let mut conditions = existing
+            .map(|new| new.container.condition())
+            .chain(self.old().map(Container::condition));
+        // A replica with a quorum may need the others to become healthy.
+        if self.plan.quorum.is_some() && conditions.all(|known| known != Condition::Working) {
+            first.append(&mut replacements);
+        }
         let config = &self.service.deploy.update;
-        let size = if config.parallelism == 0 { usize::MAX } else { config.parallelism };
+        let size = self.batch_size();
         let mut retiring = FuturesUnordered::new();
         for (index, batch) in [&first[..]].into_iter().chain(replacements.chunks(size)).enumerate()
         {
@@ -274,12 +321,7 @@ impl<'a> Update<'a> {
         }
         // A failure in these futures has aborted the run.
         while retiring.next().await.is_some() {}
-        self.run.proceed()?;
-        self.move_pin().await?;
-        if self.is_hand_over_deferred() {
-            return Ok(());
-        }
-        self.each(removals, |task| self.retire(task)).await
+        self.run.proceed()
     }
 
     /// Replaces all containers together, and changes the definition in between.
@@ -445,11 +487,16 @@ impl<'a> Update<'a> {
 
     async fn retire_replica(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Some(old) = task.unparked_old() else { return Ok(()) };
+        self.drain_old(task).await?;
+        self.run.park(old).await
+    }
+
+    async fn drain_old(&self, task: &Task<'a>) -> Result<(), Failure> {
+        let Some(old) = task.unparked_old() else { return Ok(()) };
         // The old container keeps running if its replacement would be refused.
         self.confirm_restrictions(task).await?;
         task.displace_old();
-        self.run.drain(old).await?;
-        self.run.park(old).await
+        self.run.drain(old).await
     }
 
     /// Moves the traffic to a ready replacement, and parks the old container if the new one lasts.

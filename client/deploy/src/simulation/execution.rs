@@ -194,11 +194,13 @@ async fn execute(
     let input = &file.input;
     let store = cluster.for_project(Project::STORE);
     let web = "web".to_owned();
+    let ignore_quorum = state.ignores_quorum;
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),
         services: state.selected.clone(),
         start_empty: state.start_empty.clone(),
+        ignore_quorum,
         dry_run: state.is_dry_run,
         save: matches!(command, Command::Save | Command::Switch),
         rerun: matches!(command, Command::Rerun(_)),
@@ -211,6 +213,10 @@ async fn execute(
         Command::Up | Command::Save | Command::Switch => {
             return deploy_files(cluster, file, &ssh, &options).await;
         }
+        Command::Rollout => {
+            let local = UpOptions { ssh: None, ..options };
+            return deploy(cluster, input, &local).await.map(drop);
+        }
         Command::Down => {
             removal.networks.extend(input.request.networks.iter().map(|own| own.name.clone()));
             return remove_project(cluster, Some(&input.stack), removal, &ssh).await;
@@ -220,14 +226,20 @@ async fn execute(
             let services = Vec::from_iter(
                 input.stack.startup.deploy.keys().next_back().map(|key| (key.clone(), None)),
             );
-            return restart_services(cluster, &RestartOptions { ssh, services, timeout: None })
-                .await;
+            return restart_services(
+                cluster,
+                &RestartOptions { ssh, services, timeout: None, ignore_quorum },
+            )
+            .await;
         }
         Command::RestartReplica(name) => {
             let parsed = ReplicaSelector::parse(name, |_| Some("shop_web"));
             let services = vec![(web, parsed.map(|(_, selector)| selector))];
-            return restart_services(cluster, &RestartOptions { ssh, services, timeout: None })
-                .await;
+            return restart_services(
+                cluster,
+                &RestartOptions { ssh, services, timeout: None, ignore_quorum },
+            )
+            .await;
         }
         Command::Rollback(number) => Operation::Rollback(number),
         Command::Scale => Operation::Scale([(web, file.replicas("web"))].into()),

@@ -31,6 +31,10 @@ pub(super) struct Watch {
     dependencies: Vec<(String, String)>,
     /// The nodes and volumes that hold data, by service and target.
     data: BTreeMap<(String, String), BTreeSet<(&'static str, String)>>,
+    /// How many replicas must keep working, for the services with data.
+    quorums: BTreeMap<String, usize>,
+    /// The services that have had fewer. Only an automatic rollback may cause that.
+    lost_quorums: BTreeSet<String>,
     files: FilesInEffect,
     violations: BTreeSet<String>,
     /// The volumes that were replaced by empty ones. The output must name them.
@@ -61,7 +65,16 @@ impl Watch {
         let dependencies = file.services().flat_map(|(key, service)| {
             members(&service["depends_on"]).map(|(other, _)| (key.clone(), other.clone()))
         });
+        let quorum = |(key, service): (&String, &Value)| {
+            let deploy = &file.input.stack.startup.deploy[key];
+            let is_exempt = command.removes() || state.ignores_quorum || deploy.global;
+            let has_limit = service["volumes"].is_array() && deploy.update.parallelism > 0;
+            let needed = (deploy.replicas as usize).saturating_sub(deploy.update.parallelism);
+            (has_limit && !is_exempt).then(|| (key.clone(), needed.min(count_working(state, key))))
+        };
         Self {
+            quorums: file.services().filter_map(quorum).collect(),
+            lost_quorums: BTreeSet::new(),
             dependencies: dependencies.collect(),
             serving: file.services().filter(keeps_serving).map(|(key, _)| key.clone()).collect(),
             data,
@@ -75,6 +88,8 @@ impl Watch {
         self.violations.extend(unsafe_standbys(state));
         self.violations.extend(unsafe_releases(state));
         self.violations.extend(self.files.violations(state));
+        let lost = self.quorums.iter().filter(|(key, needed)| count_working(state, key) < **needed);
+        self.lost_quorums.extend(lost.map(|(key, _)| key.clone()));
         let now = Instant::now();
         let mut writers = BTreeMap::new();
         for (node, container) in
@@ -116,8 +131,16 @@ impl Watch {
     pub(super) fn violations(&self, output: &str) -> Vec<String> {
         let silent = self.abandoned.iter().filter(|volume| !output.contains(*volume));
         let silent = silent.map(|volume| format!("an empty volume replaces {volume} silently"));
-        self.violations.iter().cloned().chain(silent).collect()
+        let lost = self.lost_quorums.iter().filter(|_| !output.contains("Rolling back"));
+        let lost = lost.map(|key| format!("{key} loses its quorum"));
+        self.violations.iter().cloned().chain(silent).chain(lost).collect()
     }
+}
+
+/// The number of a service's containers that work on the hosts that are up.
+pub(super) fn count_working(state: &State, key: &str) -> usize {
+    let own = state.containers_of(key).into_iter();
+    own.filter(|(node, own)| !state.down.contains(node) && own.works(Instant::now())).count()
 }
 
 fn is_served(state: &State, key: &str, viewer: &str) -> bool {

@@ -15,6 +15,7 @@ pub(super) enum Command {
     Save,
     /// As [`Command::Save`], with `--switch-dialect`.
     Switch,
+    Rollout,
     Down,
     /// `stack rm`. It and the following commands do not get the file, which says what they must leave.
     Remove,

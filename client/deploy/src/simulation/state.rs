@@ -107,6 +107,8 @@ pub(super) struct State {
     pub(super) selected: BTreeSet<String>,
     /// The services that commands name in `--start-empty`.
     pub(super) start_empty: BTreeSet<String>,
+    /// Whether commands have `--ignore-quorum`.
+    pub(super) ignores_quorum: bool,
     /// Whether deployments have `--dry-run`.
     pub(super) is_dry_run: bool,
     /// The nodes whose hosts are down. Their backends are not listed.
@@ -148,6 +150,7 @@ impl State {
             skipped: None,
             selected: BTreeSet::new(),
             start_empty: BTreeSet::new(),
+            ignores_quorum: false,
             is_dry_run: false,
             down: BTreeSet::new(),
             down_liveness: "down",

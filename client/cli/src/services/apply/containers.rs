@@ -13,7 +13,7 @@ use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request};
 use crate::agent_level::require_supported_level;
-use crate::services::hosts::{SshArgs, StartEmptyArg, printer, require_manager};
+use crate::services::hosts::{QuorumArg, SshArgs, StartEmptyArg, printer, require_manager};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -89,6 +89,8 @@ struct UpdateArgs {
     timeout: Option<Duration>,
     #[command(flatten)]
     start_empty: StartEmptyArg,
+    #[command(flatten)]
+    quorum: QuorumArg,
 }
 
 /// Arguments of `overlayd down`.
@@ -105,13 +107,17 @@ pub struct DownArgs {
 
 impl UpdateArgs {
     fn into_parts(self) -> (FileArgs, UpOptions) {
-        let Self { services, files, dry_run, build, timeout, start_empty } = self;
-        let start_empty = start_empty.into_services();
-        let services = BTreeSet::from_iter(services);
-        (
-            files,
-            UpOptions { services, start_empty, dry_run, build, timeout, ..UpOptions::default() },
-        )
+        let Self { services, files, dry_run, build, timeout, start_empty, quorum } = self;
+        let options = UpOptions {
+            services: BTreeSet::from_iter(services),
+            start_empty: start_empty.into_services(),
+            ignore_quorum: quorum.ignore_quorum,
+            dry_run,
+            build,
+            timeout,
+            ..UpOptions::default()
+        };
+        (files, options)
     }
 }
 

@@ -7,7 +7,7 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use deploy::UpOptions;
 
-use crate::services::hosts::{SshArgs, StartEmptyArg};
+use crate::services::hosts::{QuorumArg, SshArgs, StartEmptyArg};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -29,6 +29,8 @@ pub struct RunArgs {
     quiet: bool,
     #[command(flatten)]
     start_empty: StartEmptyArg,
+    #[command(flatten)]
+    quorum: QuorumArg,
     #[command(flatten)]
     detach: DetachArg,
     #[command(flatten)]
@@ -63,7 +65,8 @@ impl RunArgs {
         client: &Client,
         io: &mut Io<'_>,
     ) -> anyhow::Result<UpOptions> {
-        let Self { dry_run, timeout, with_registry_auth, quiet, start_empty, detach, ssh } = self;
+        let Self { dry_run, timeout, with_registry_auth, quiet, start_empty, quorum, detach, ssh } =
+            self;
         detach.report(io)?;
         let ssh = Some(ssh.into_options(client));
         let registry_auth = with_registry_auth;
@@ -71,6 +74,7 @@ impl RunArgs {
         Ok(UpOptions {
             ssh,
             start_empty,
+            ignore_quorum: quorum.ignore_quorum,
             dry_run,
             timeout,
             registry_auth,

@@ -103,8 +103,12 @@ async fn restart(
         }
     };
     let ssh = options.ssh.clone().unwrap_or_default();
-    let restart =
-        RestartOptions { ssh, services: vec![(service.clone(), None)], timeout: options.timeout };
+    let restart = RestartOptions {
+        ssh,
+        services: vec![(service.clone(), None)],
+        timeout: options.timeout,
+        ignore_quorum: options.ignore_quorum,
+    };
     Box::pin(deploy::restart(client, project, &restart, Output(&print))).await?;
     Ok(0)
 }

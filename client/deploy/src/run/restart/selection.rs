@@ -136,7 +136,7 @@ pub(super) fn project(name: &str, world: &World) -> Project {
 }
 
 /// Whether a container runs in its service, or is a replica that should.
-fn is_eligible(world: &World, container: &Container) -> bool {
+pub(super) fn is_eligible(world: &World, container: &Container) -> bool {
     let record = world.deployments.get(&container.service);
     if container.parked || record.is_some_and(|record| record.replaced.contains(&container.node)) {
         return false;

@@ -197,6 +197,8 @@ impl Player {
         command: Command,
         file: &Rc<File>,
     ) -> (Outcome, Option<Event>) {
+        // The user updates the databases although a host is down, which puts their data at risk.
+        self.state.ignores_quorum = !self.state.down.is_empty();
         let disturbance = self.disturbance.take();
         let steps = self.disturb(disturbance.as_ref());
         let fault = steps.fault;
