@@ -8,7 +8,7 @@ use api::names::{check_service_name, resolvable};
 use bollard::models::ContainerInspectResponse;
 use desired::replica_names::is_task_name;
 use gossip::service::Health;
-use gossip::{Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, NodeId};
+use gossip::{Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, Level, NodeId};
 
 use keeper::docker as protocol;
 
@@ -69,6 +69,7 @@ pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container
             if container.inherits_service && !named.is_one_off() {
                 named = without_inherited_traffic(state, named, container, aliases);
             }
+            add_task_name(state, node, container, &mut named);
             named.container = discovered(state, &endpoint.body, container);
             details::enforce_limits(&mut named, &mut quota);
             // Labels make a new endpoint a backend, which is eligible without a health record.
@@ -164,7 +165,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         name.starts_with("overlayd.")
             || [compose::PROJECT, compose::SERVICE].contains(&name)
     };
-    let mut body = EndpointBody {
+    let body = EndpointBody {
         aliases: aliases.filter(|alias| Some(alias) != name.as_ref()).take(ALIASES).collect(),
         labels: container
             .labels
@@ -177,17 +178,26 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         name,
         ..body.clone()
     };
-    // An image that was committed from a task has that task's label.
-    let task = label(compose::TASK_NAME).filter(|_| !container.inherits_service);
-    if let Some(task) = task.and_then(|task| resolvable(&task))
-        && is_task_name(&body, &task)
-        && !body.aliases.contains(&task)
-    {
-        body.aliases.push(task);
-    }
     match label(EndpointBody::ONE_OFF).as_deref() {
         Some("true") => body.into_one_off(uses_aliases),
         _ => body,
+    }
+}
+
+/// Adds the name of a replica's task to its aliases. A worker without the `names` permission waits
+/// for level 7, because a 0.5.0 host would reject the alias and advise granting that permission.
+fn add_task_name(state: &ClusterState, node: NodeId, container: &Container, body: &mut EndpointBody) {
+    // An image that was committed from a task has that task's label.
+    if container.inherits_service || body.is_one_off() {
+        return;
+    }
+    let label = container.labels.get(compose::TASK_NAME);
+    if let Some(task) = label.and_then(|task| resolvable(&task.to_lowercase()))
+        && is_task_name(body, &task)
+        && (state.may_name(node, &task) || state.level() >= Level::PATHS)
+        && !body.aliases.contains(&task)
+    {
+        body.aliases.push(task);
     }
 }
 
@@ -303,8 +313,27 @@ mod tests {
             let labels =
                 [(compose::PROJECT, "shop"), (compose::SERVICE, "Web"), (compose::TASK_NAME, task)];
             let web = Container { inherits_service, ..container(id, "web", &labels) };
-            let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+            let mut body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+            add_task_name(&cluster.state, cluster.node(0), &web, &mut body);
             assert_eq!(body.aliases.contains(&task.to_lowercase()), is_alias, "{task}");
+        }
+    }
+
+    #[test]
+    fn a_workers_running_task_gets_its_name_at_level_7() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(2, app, "x", "10.0.0.2");
+        let task = "shop_web.2.0123456789abcdef";
+        let labels =
+            [(compose::PROJECT, "shop"), (compose::SERVICE, "web"), (compose::TASK_NAME, task)];
+        let web = container(id, "web", &labels);
+        let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+        cluster.edit(id).body = body.into();
+        let running = [web];
+        for (level, writes) in [(Level::HISTORY, 0), (Level::PATHS, 1)] {
+            cluster.state.compatibility.level = level;
+            assert_eq!(drafts(&cluster.state, cluster.node(2), &running).len(), writes);
         }
     }
 
