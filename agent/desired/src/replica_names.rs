@@ -7,7 +7,7 @@
 
 use api::compose;
 use dns::is_task_id;
-use gossip::{ClusterState, Endpoint, EndpointBody, Tag};
+use gossip::{ClusterState, Endpoint, EndpointBody, NetworkId, Tag};
 
 /// Whether other hosts accept `name` as a name or alias of `endpoint`.
 pub fn may_have(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
@@ -47,20 +47,39 @@ impl<'a> TaskName<'a> {
         let is_own = full_service.eq_ignore_ascii_case(&format!("{project}_{service}"));
         is_own.then_some(Self { project, service, slot })
     }
+
+    /// Whether the task's service is attached to `network`.
+    fn has_service_on(&self, state: &ClusterState, network: NetworkId) -> bool {
+        state.services.values().any(|service| {
+            let spec = &service.body.spec;
+            spec.name.eq_ignore_ascii_case(self.service)
+                && spec.project.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(self.project))
+                && service.conflict.is_none()
+                && service.body.networks.contains_key(&network)
+        })
+    }
 }
 
-/// Whether `name` is that of a task which the service's deployment has on the endpoint's node.
+/// Whether `name` is that of a task which the service's deployment has on the endpoint's node, and
+/// the endpoint is on one of the service's networks.
 fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
     let Some(task) = TaskName::parse(&endpoint.body, name) else { return false };
     let Some(deployment) = state.deployment(task.project, task.service) else { return false };
-    let Ok(slot) = task.slot.parse::<u32>() else { return task.slot == endpoint.node.to_string() };
+    if !task.has_service_on(state, endpoint.body.network) {
+        return false;
+    }
+    let has_replica = deployment.nodes.contains_key(&endpoint.node);
+    let Ok(slot) = task.slot.parse::<u32>() else {
+        let has_standby = deployment.standbys().iter().any(|standby| standby.node == endpoint.node);
+        return (has_replica || has_standby) && task.slot == endpoint.node.to_string();
+    };
     if deployment.slots.get(&slot) == Some(&endpoint.node) {
         return true;
     }
     // A run records the nodes of new replicas before they start, but some slots only at its end.
     let mut claimants = state.endpoints.with(Tag::Name(endpoint.body.network, name));
     deployment.is_unfinished
-        && deployment.nodes.contains_key(&endpoint.node)
+        && has_replica
         && claimants.all(|claimant| claimant.node == endpoint.node)
 }
 

@@ -30,7 +30,7 @@ pub(crate) use build::ServiceCache;
 pub use eligibility::{Ineligible, is_starting};
 pub use loadbalancer::{Affinity, EndpointMode, Node, PortMapping, PublishMode};
 pub(crate) use records::add_records;
-pub use records::{is_hostname, names_of};
+pub use records::{is_hostname, names_of, tasks_name};
 
 /// The services of this host's networks, as seen from this host.
 ///

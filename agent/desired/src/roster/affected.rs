@@ -129,9 +129,26 @@ impl Transition<'_> {
             || before.state.trusted_ranges() != current.state.trusted_ranges()
             || before.state.has_untrusted_paths != current.state.has_untrusted_paths
             || before.state.deployments != current.state.deployments
+            || self.changes_task_networks()
             || before.local.persisted.uplinks != persisted.uplinks
             || current.local != LocalNode { persisted, paths, ..before.local.clone() }
             || self.spaces.is_some() && self.roster.networks.keys().any(differs)
+    }
+
+    /// Whether the networks of a deployed service have changed. Workers' task names are valid only
+    /// on those.
+    fn changes_task_networks(&self) -> bool {
+        let before = &self.before.state;
+        let current = &self.current.state;
+        before.services.changed(&current.services).any(|(_, versions)| {
+            let [old, new] = versions.map(|service| {
+                let service = service.filter(|service| service.conflict.is_none())?;
+                let deployment = current.deployment_of(service)?;
+                let networks: Vec<_> = service.body.networks.keys().collect();
+                Some((&deployment.project, &deployment.service, networks))
+            });
+            old != new
+        })
     }
 
     /// The endpoints whose record, sandbox, interface or liveness has changed.

@@ -39,11 +39,13 @@ pub(crate) fn add_records(
         };
         for alias in service.body.networks.get(&network).into_iter().flat_map(|on| &on.aliases) {
             let alias = alias.to_lowercase();
+            if let Some(name) = tasks_name(service, &zone.name, &alias) {
+                tasks_of_aliases.entry(name).or_default().extend(&backends);
+            }
             if is_hostname(state, service, &alias) {
                 let containers = dns_addresses(state, network, containers(entry));
                 aliases.entry(alias).or_default().extend(containers);
             } else {
-                tasks_of_aliases.entry(format!("tasks.{alias}")).or_default().extend(&backends);
                 aliases.entry(alias).or_default().extend(&addresses);
             }
         }
@@ -71,6 +73,18 @@ pub(crate) fn add_records(
 pub fn is_hostname(state: &ClusterState, service: &service::Service, alias: &str) -> bool {
     let hostname = service.body.spec.labels.get(HOSTNAME);
     state.level() >= Level::PATHS && hostname.is_some_and(|hostname| hostname == alias)
+}
+
+/// The lower-case name `tasks.ALIAS`, if the service has that record on the network whose DNS name
+/// is `network`. A host name has none, as in Swarm. With a dot it would shadow a public name, and
+/// with the network's name a service named `tasks`.
+pub fn tasks_name(service: &service::Service, network: &str, alias: &str) -> Option<String> {
+    let alias = alias.to_lowercase();
+    let is_hostname = service.body.spec.labels.get(HOSTNAME) == Some(&alias);
+    if is_hostname || alias.contains('.') || alias == network {
+        return None;
+    }
+    Some(format!("tasks.{alias}"))
 }
 
 /// Replaces the PTR records of the endpoint that holds `name`, which a service is about to override.

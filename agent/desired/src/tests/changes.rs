@@ -40,6 +40,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
     let service = scene.cluster.state.services.get_mut(&web).expect("just made");
+    service.body.spec.project = Some("shop".into());
     service.names.insert(networks[0], ClaimStatus { at: service.claimed, conflict: None });
     (scene, networks)
 }

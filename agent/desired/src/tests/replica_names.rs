@@ -29,6 +29,7 @@ impl Shop {
         let web = scene.cluster.service(0, app, "web", VIP);
         let mut shop = Self { scene, app, web };
         let service = shop.service();
+        service.body.spec.project = Some("shop".into());
         service.names.insert(app, ClaimStatus { at: service.claimed, conflict: None });
         shop
     }
@@ -107,6 +108,7 @@ fn a_task_has_its_name_as_its_pointer_on_managers_and_workers() {
     let mut shop = Shop::new();
     let (second, without_slot) = (shop.scene.cluster.node(2), shop.scene.cluster.node(3));
     shop.scene.cluster.deployment().slots.insert(2, second);
+    shop.scene.cluster.deployment().nodes.insert(without_slot, 1);
     let tasks = [
         (1, TASK.to_owned()),
         (2, "shop_web.2.00000000000000aa".to_owned()),
@@ -152,6 +154,51 @@ fn a_new_task_resolves_before_its_slot_is_recorded_unless_another_node_has_its_n
     assert_eq!(shop.pointer(2), TASK);
     shop.replica(1, &[TASK]);
     assert_eq!([shop.pointer(1), shop.pointer(2)], [TASK.to_owned(), container_id(2)]);
+}
+
+#[test]
+fn a_task_without_a_slot_needs_a_replica_or_a_standby_on_its_worker() {
+    let mut shop = Shop::new();
+    let [manager, worker] = [1, 2].map(|host| shop.scene.cluster.node(host));
+    let task = format!("shop_web.{worker}.0123456789abcdef");
+    shop.replica(2, &[&task]);
+    shop.scene.cluster.deployment().nodes.insert(manager, 1);
+    for (node, expected) in [(manager, None), (worker, on_hosts(&[2]))] {
+        let standbys = vec![gossip::Standby { node, container: container_id(2) }];
+        let failover = gossip::Failover { standbys, ..Default::default() };
+        shop.scene.cluster.deployment().failover = Some(failover);
+        assert_eq!(shop.resolve(&task), expected);
+    }
+}
+
+#[test]
+fn a_workers_task_name_resolves_only_on_its_services_networks() {
+    let mut shop = Shop::new();
+    let worker = shop.scene.cluster.node(2);
+    let other = shop.scene.network("other", "10.0.1.0/24");
+    shop.replica(2, &[TASK]);
+    let deployment = shop.scene.cluster.deployment();
+    deployment.is_unfinished = true;
+    deployment.nodes.insert(worker, 1);
+    assert_eq!(shop.resolve(TASK), on_hosts(&[2]));
+    shop.service().body.networks = [(other, Default::default())].into();
+    assert_eq!(shop.resolve(TASK), None);
+}
+
+#[test]
+fn a_hostname_a_dotted_alias_and_the_networks_name_have_no_tasks_record() {
+    let mut shop = Shop::new();
+    shop.replica(1, &[]);
+    shop.service().body.spec.labels.insert(compose::HOSTNAME.into(), "first".into());
+    for level in [Level::HISTORY, Level::PATHS] {
+        shop.scene.cluster.state.compatibility.level = level;
+        for alias in ["first", "example.com", "App"] {
+            shop.add_alias(alias);
+            let alias = alias.to_lowercase();
+            assert!(shop.resolve(&alias).is_some(), "{alias}");
+            assert_eq!(shop.resolve(&format!("tasks.{alias}")), None, "{alias}");
+        }
+    }
 }
 
 #[test]

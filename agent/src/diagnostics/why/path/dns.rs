@@ -6,7 +6,7 @@ use api::text::some_of;
 use api::types::Event;
 use desired::allow_to::AllowLists;
 use desired::names_of;
-use desired::services::is_hostname;
+use desired::services::{is_hostname, tasks_name};
 use gossip::service::Service;
 use gossip::{ClusterState, Endpoint, Network, Tag};
 use requests::names;
@@ -239,7 +239,10 @@ fn holder<'a>(state: &'a ClusterState, network: &'a Network, name: &str) -> Opti
     let has_name = |service: &&Service| {
         let mut aliases = service.body.networks[&network.id].aliases.iter();
         names_of(service, network.id).iter().any(|own| own == tasks_of.unwrap_or(name))
-            || aliases.any(|alias| alias.eq_ignore_ascii_case(tasks_of.unwrap_or(name)))
+            || aliases.any(|alias| {
+                alias.eq_ignore_ascii_case(name)
+                    || tasks_name(service, &network.dns_name(), alias).as_deref() == Some(name)
+            })
     };
     if let Some(service) = state.services_on(network.id).find(has_name) {
         let is_vip = tasks_of.is_none() && !is_hostname(state, service, name);
