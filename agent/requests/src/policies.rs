@@ -287,8 +287,14 @@ pub fn describe_isolation<'a>(
     network: &Network,
     mut rules: impl Iterator<Item = &'a Rule>,
 ) -> Option<String> {
-    match rules.find(|rule| matches!(rule.by, RuleSource::Service(_))) {
-        Some(rule) => Some(describe_rule(state, rule)),
+    let service = rules.find_map(|rule| match rule.by {
+        RuleSource::Service(id) => Some(id),
+        _ => None,
+    });
+    match service {
+        Some(id) => {
+            Some(format!("allow_from of {}", state.describe_service(&id).unwrap_or_default()))
+        }
         None if network.settings.isolated => {
             Some(format!("network {} is isolated", network.settings.name))
         }

@@ -162,8 +162,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     let aliases = aliases.iter().filter_map(|alias| resolvable(alias));
     let compose = project.zip(service).map(|(project, service)| format!("{project}_{service}"));
     let ours = |name: &str| {
-        name.starts_with("overlayd.")
-            || [compose::PROJECT, compose::SERVICE].contains(&name)
+        name.starts_with("overlayd.") || [compose::PROJECT, compose::SERVICE].contains(&name)
     };
     let body = EndpointBody {
         aliases: aliases.filter(|alias| Some(alias) != name.as_ref()).take(ALIASES).collect(),

@@ -104,12 +104,13 @@ impl Planner<'_> {
         for &client in &from.endpoints {
             let id = client.body.id;
             for group in &groups {
-                let Some(server) = group.values().copied().find(|server| server.body.id != id) else {
+                let Some(server) = group.values().copied().find(|server| server.body.id != id)
+                else {
                     continue;
                 };
                 match rules.verdict(id, server.body.id, port) {
                     Verdict::Open => {}
-                    Verdict::Allowed(rule) => _ = allowing.insert(rule.by, rule),
+                    Verdict::Allowed(rule) => _ = allowing.insert((rule.by, &rule.ports), rule),
                     Verdict::Refused => {
                         first_denied.get_or_insert((client, server));
                         denied += group.len() - usize::from(group.contains_key(&id));

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use api::client::{Client, ClientError};
-use api::types::{Exposed, Flow, Network, PolicyTest, Protocol, SettingRequest};
+use api::types::{Flow, Network, PolicyTest, PolicyVerdict, SettingRequest};
+use codes::ProblemCode;
 use gossip::Level;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -42,10 +43,16 @@ pub(super) async fn run(
         outbound.add_service(&service.name);
     }
 
+    // Another command may be recording one of the other networks.
+    let recorded_before = recorded_networks(client).await?;
+    let mut to_stop = stacks.networks().to_vec();
+    to_stop.retain(|other| other.name == *name || !recorded_before.contains(&other.name));
+
     let recorded = record(client, name, &stacks, seconds, &mut outbound, io).await;
     let (seen, refused) = tokio::join!(client.seen(), client.refused());
-    let stopped = stop_recording(client, stacks.networks()).await;
-    recorded.and(stopped)?;
+    let complete = check_still_recorded(client, stacks.networks()).await;
+    let stopped = stop_recording(client, &to_stop).await;
+    recorded.and(complete).and(stopped)?;
     let mut seen = seen?;
     let mut warnings = missing(&seen);
     seen.flows.retain(|flow| stacks.networks().iter().any(|network| network.name == flow.network));
@@ -106,6 +113,27 @@ async fn record(
     Ok(())
 }
 
+/// The names of the networks on which recording is on.
+async fn recorded_networks(client: &Client) -> Result<BTreeSet<String>, ClientError> {
+    let mut problems = client.status().await?.problems;
+    problems.retain(|problem| matches!(problem.code.parse(), Ok(ProblemCode::NetworkWatched)));
+    let subjects = problems.iter().filter_map(|problem| problem.subject.as_deref());
+    Ok(subjects.filter_map(|subject| subject.strip_prefix("network/")).map(String::from).collect())
+}
+
+/// Fails if another command has turned recording off on one of the networks.
+async fn check_still_recorded(client: &Client, networks: &[Network]) -> anyhow::Result<()> {
+    let recorded = recorded_networks(client).await?;
+    for network in networks {
+        let name = &network.name;
+        anyhow::ensure!(
+            recorded.contains(name),
+            "connections are missing, because another `overlayd policy learn` stopped the recording on {name}; run this command again, and no other on {name} meanwhile"
+        );
+    }
+    Ok(())
+}
+
 /// Turns recording off on every network, even if that fails for one.
 async fn stop_recording(client: &Client, networks: &[Network]) -> anyhow::Result<()> {
     let mut result = Ok(());
@@ -131,44 +159,49 @@ async fn without_denied(
     for flow in seen {
         let (network, from, to, port) = key(&flow);
         let test = PolicyTest { network: Some(network), from, to, port };
-        if !refused.contains(&key(&flow)) || is_allowed(client, &test).await? {
+        if !refused.contains(&key(&flow)) || allowing_verdict(client, &test).await?.is_some() {
             flows.push(flow);
         }
     }
     Ok(flows)
 }
 
-/// The targets that accept every endpoint on all ports: `*`, or else some of the servers.
+/// The targets that nothing isolates: `*`, or else some of the servers.
 async fn open_targets<'a>(
     client: &Client,
     network: &str,
     connections: &'a Connections,
 ) -> anyhow::Result<BTreeSet<&'a str>> {
-    // Only a rule without ports matches port 0.
-    let port = Some(Exposed { first: 0, last: 0, protocol: Protocol::Tcp });
-    let test = |to: &str| PolicyTest {
-        network: Some(network.into()),
-        from: "*".into(),
-        to: to.into(),
-        port,
-    };
-    if is_allowed(client, &test("*")).await? {
+    // The list also has a network's isolation and each `allow_from`.
+    let mut policies = client.policies().await?;
+    policies.retain(|policy| policy.allow_to.is_none() && policy.sources.is_none());
+    if !policies.iter().any(|policy| policy.network == network) {
         return Ok(["*"].into());
     }
     let mut open = BTreeSet::new();
     for server in BTreeSet::from_iter(connections.keys().map(|pair| pair.server.as_str())) {
-        if is_allowed(client, &test(server)).await? {
+        let test = PolicyTest {
+            network: Some(network.into()),
+            from: "*".into(),
+            to: server.into(),
+            port: None,
+        };
+        let verdict = allowing_verdict(client, &test).await?;
+        if verdict.is_some_and(|verdict| verdict.reason.ends_with(NOT_ISOLATED)) {
             open.insert(server);
         }
     }
     Ok(open)
 }
 
-/// Whether the policies allow a connection. It is not allowed if one end no longer exists.
-async fn is_allowed(client: &Client, test: &PolicyTest) -> Result<bool, ClientError> {
+/// The verdict on a connection, if it is allowed. It is not allowed if one end no longer exists.
+async fn allowing_verdict(
+    client: &Client,
+    test: &PolicyTest,
+) -> Result<Option<PolicyVerdict>, ClientError> {
     match client.test_policy(test).await {
-        Ok(verdict) => Ok(verdict.allowed),
-        Err(ClientError::Refused(failure)) if !failure.is_temporary() => Ok(false),
+        Ok(verdict) => Ok(verdict.allowed.then_some(verdict)),
+        Err(ClientError::Refused(failure)) if !failure.is_temporary() => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -179,6 +212,9 @@ async fn unnamed_endpoints(client: &Client) -> Result<BTreeSet<String>, ClientEr
         client.endpoints(false).await?.into_iter().filter(|endpoint| !endpoint.is_named());
     Ok(unnamed.map(|endpoint| endpoint.name).collect())
 }
+
+/// The end of a verdict's reason, if the connection needs no rule.
+const NOT_ISOLATED: &str = ": no policy isolates it";
 
 /// How often the flow history is read. It reaches back only one hour.
 const READ_INTERVAL: Duration = Duration::from_secs(60);

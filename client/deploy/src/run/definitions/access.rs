@@ -176,9 +176,11 @@ fn join(first: &List, second: &List) -> List {
     first.iter().chain(second).cloned().reduce(|first, second| &first | &second)
 }
 
-/// As [`join`], but returns `second` if the result would have too many ports.
+/// As [`join`], but if the result is invalid, as with too many ports, returns `second` or else
+/// `first`.
 fn join_clients(first: &List, second: &List) -> List {
-    join(first, second).filter(|list| ClientList::parse(list).is_ok()).or_else(|| second.clone())
+    let joined = join(first, second).filter(|list| ClientList::parse(list).is_ok());
+    joined.or_else(|| second.clone()).or_else(|| first.clone())
 }
 
 /// As [`join`], but returns `second` if the result would be too long.

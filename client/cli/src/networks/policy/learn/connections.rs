@@ -26,6 +26,8 @@ pub(super) struct Traffic {
     networks: BTreeMap<String, Connections>,
     /// The connections that no policy can name, as text.
     omitted: BTreeSet<String>,
+    /// The pairs that get all ports because they used too many, as text.
+    widened: BTreeSet<String>,
 }
 
 impl Traffic {
@@ -48,9 +50,10 @@ impl Traffic {
                 traffic.omitted.insert(harmless(&text, &[]).into_owned());
             }
         }
-        for ports in traffic.networks.values_mut().flat_map(Connections::values_mut) {
+        for (pair, ports) in traffic.networks.values_mut().flatten() {
             if ports.len() > MAX_LEARNED_PORTS {
                 ports.clear();
+                traffic.widened.insert(format!("{} to {}", pair.client, pair.server));
             }
         }
         traffic
@@ -61,15 +64,22 @@ impl Traffic {
         self.networks.get(network).unwrap_or(&NONE)
     }
 
-    /// Lists the omitted connections.
+    /// Lists the omitted connections, and those that get all ports.
     pub(super) fn warning(&self) -> String {
-        if self.omitted.is_empty() {
-            return String::new();
+        let mut text = String::new();
+        if !self.omitted.is_empty() {
+            text += &format!(
+                "warning: these connections are omitted and will be denied, because one end is removed or has no usable name: {}\n",
+                some_of(&Vec::from_iter(&self.omitted))
+            );
         }
-        format!(
-            "warning: these connections are omitted and will be denied, because one end is removed or has no usable name: {}\n",
-            some_of(&Vec::from_iter(&self.omitted))
-        )
+        if !self.widened.is_empty() {
+            text += &format!(
+                "warning: these connections will be allowed on all ports, because they used more than {MAX_LEARNED_PORTS}: {}\n",
+                some_of(&Vec::from_iter(&self.widened))
+            );
+        }
+        text
     }
 }
 
@@ -110,6 +120,13 @@ pub(super) mod tests {
         };
         let flows: Vec<_> = lines.iter().map(|line| flow(line.as_ref())).collect();
         Traffic::new(&flows, &["abcd2345".into()].into())
+    }
+
+    #[test]
+    fn pairs_that_get_all_ports_are_reported() {
+        let flows: Vec<_> = (1..=65).map(|port| format!("app web db {port}/tcp")).collect();
+        assert_eq!(traffic(&flows[..64]).warning(), "");
+        assert!(traffic(&flows).warning().ends_with("more than 64: web to db\n"));
     }
 
     #[test]

@@ -252,8 +252,10 @@ fn yaml_key(key: &str) -> String {
     if is_string { key.into() } else { quoted(key) }
 }
 
+/// A YAML string in which a shell finds no command substitution. YAML decodes the escapes before
+/// Compose interpolates.
 fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
+    serde_json::Value::from(text).to_string().replace('`', r"\u0060").replace("$(", r"$\u0028")
 }
 
 #[cfg(test)]
@@ -298,7 +300,7 @@ mod tests {
     #[test]
     fn a_service_lists_its_clients_on_all_its_networks() {
         let mut db = service("shop", "No", &["shop_back"]);
-        db.allow_from = Some(vec!["cost=$1".into(), "api:5432".into()]);
+        db.allow_from = Some(vec!["cost=$1`a`$(b)".into(), "api:5432".into()]);
         let api = service("shop", "Api", &["shop_back", "edge"]);
         let stacks = stacks(vec![api, db, service("ingress", "proxy", &["edge"])]);
         let recorded: Vec<_> = stacks.networks().iter().map(|network| &network.name).collect();
@@ -319,7 +321,7 @@ services:
       allow_to: ["a.test:443"]
   "No":
     x-overlayd:
-      allow_from: ["api:53/udp", "api:5432", "cost=$$1"]
+      allow_from: ["api:53/udp", "api:5432", "cost=$$1\u0060a\u0060$$\u0028b)"]
 networks:
   back:
     x-overlayd:
