@@ -287,10 +287,10 @@ catalogue! {
         "Another service holds a name, address or port that this service requests",
         "Run `overlayd service inspect ID`, change one of the two services, and deploy or apply its file again.";
     ServiceDegraded = "service_degraded", Warning,
-        "Some backends of a service are unhealthy or unreachable",
+        "Some backends of a service are unhealthy, unreachable, or not ready again",
         "`overlayd service ps SERVICE` gives the reason for each backend.";
     ServiceDown = "service_down", Error,
-        "No backend of a service is ready or starting",
+        "No backend of a service is ready",
         "`overlayd service ps SERVICE` gives the reason for each backend. If all have exited, start them again, or remove the \
          service with `overlayd service rm SERVICE`.";
     ServiceEmpty = "service_empty", Warning,

@@ -25,6 +25,17 @@ pub(crate) struct StatusCache {
     pub(crate) scraped: watch::Sender<Option<ClusterProblems>>,
     /// The history of each service that expects connections.
     pub(crate) services: watch::Sender<BTreeMap<ServiceId, ServiceHistory>>,
+    /// The services that have been reported as down or degraded, and have not recovered.
+    pub(crate) failures: parking_lot::Mutex<BTreeMap<ServiceId, ServiceFailure>>,
+}
+
+/// What a service must recover from.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ServiceFailure {
+    /// Whether it has had no ready backend since it was down.
+    pub(crate) is_down: bool,
+    /// The number of backends that would be ready without the failure.
+    pub(crate) backends: usize,
 }
 
 /// Whether this agent has seen a backend of a service.

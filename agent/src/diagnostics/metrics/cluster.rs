@@ -36,7 +36,7 @@ pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
         .by_two("service", "state", backends),
         Family::gauge(
             "service_available",
-            "1 if the service has a ready backend, 0 if it is down; absent while it is new or starting",
+            "1 if the service has a ready backend, 0 if it is down; absent while it is new, or starts in an update",
         )
         .by("service", available),
     ]

@@ -3,6 +3,9 @@
 //!
 //! The record of a backend is deleted when it exits, so a service whose backends have all exited
 //! looks like a new one. The agent therefore remembers which services have had a backend.
+//!
+//! A restart passes through a drain, no record and `starting`, none of which is a recovery. A
+//! problem therefore lasts until the backends are ready.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use codes::ProblemCode;
 use desired::Unreachable;
 use desired::addresses::{ClaimState, claim_states};
 use desired::services::Ineligible;
-use gossip::service::{HealthGate, Service};
+use gossip::service::{Health, HealthGate, Service};
 use gossip::{ClusterState, Deployment, EndpointId, ServiceId};
 use requests::advice::Advice;
 use requests::containers;
@@ -23,10 +26,11 @@ use requests::containers;
 use super::failover::UPDATE_GRACE;
 use super::problem::problem;
 use crate::cluster::joined::Joined;
-use crate::state::status_cache::ServiceHistory;
+use crate::state::status_cache::{ServiceFailure, ServiceHistory};
 use crate::state::{Agent, DeploymentAges};
 
 type Histories = BTreeMap<ServiceId, ServiceHistory>;
+type Failures = BTreeMap<ServiceId, ServiceFailure>;
 
 /// Whether a backend gets new connections from this host, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,8 +100,10 @@ pub(crate) struct ServiceHealth {
     history: Option<ServiceHistory>,
     /// Its project, or "".
     project: String,
-    /// Whether its deployment expects replicas.
-    has_replicas: bool,
+    /// The number of replicas that its deployment expects.
+    replicas: usize,
+    /// What earlier reports have found.
+    earlier: ServiceFailure,
     /// Whether the records show that a replica should run now.
     must_run: bool,
 }
@@ -109,10 +115,34 @@ impl ServiceHealth {
 
     /// Whether the service should accept connections and cannot.
     pub(crate) fn is_down(&self) -> bool {
-        let should_serve = self.must_run
-            || !self.backends.is_empty()
-            || self.history == Some(ServiceHistory::HadBackends);
-        should_serve && !self.has(State::Ready) && !self.has(State::Starting)
+        let is_wanted = self.replicas > 0 || !self.backends.is_empty();
+        let is_overdue = self.must_run || self.earlier.is_down && is_wanted;
+        let should_serve =
+            !self.backends.is_empty() || self.history == Some(ServiceHistory::HadBackends);
+        !self.has(State::Ready) && (is_overdue || should_serve && !self.has(State::Starting))
+    }
+
+    fn count(&self, states: &[State]) -> usize {
+        self.backends.iter().filter(|backend| states.contains(&backend.state)).count()
+    }
+
+    /// The backends that fail, and those that start in place of a missing or failed one.
+    fn failing(&self) -> Vec<&Backend> {
+        let expected = if self.replicas > 0 { self.replicas } else { self.earlier.backends };
+        let is_short = self.count(&[State::Ready]) < expected;
+        let fails = |backend: &&Backend| {
+            backend.state >= State::Unhealthy || is_short && backend.state == State::Starting
+        };
+        self.backends.iter().filter(fails).collect()
+    }
+
+    /// What the next report must remember.
+    fn failure(&self) -> Option<ServiceFailure> {
+        let ready = self.count(&[State::Ready]);
+        let failed = self.count(&[State::Unhealthy, State::Unreachable]);
+        let backends = self.earlier.backends.max(ready + failed);
+        let is_down = self.is_down();
+        (is_down || ready < backends).then_some(ServiceFailure { is_down, backends })
     }
 
     fn problems(&self, state: &ClusterState, now: Instant) -> Vec<Problem> {
@@ -126,14 +156,13 @@ impl ServiceHealth {
         };
         let advice = Advice::new(state, &self.project);
         let start = || {
-            if self.has_replicas {
+            if self.replicas > 0 {
                 advice.repair()
             } else {
                 format!("start its containers, or remove it with overlayd service rm {name}")
             }
         };
-        let failing =
-            self.backends.iter().take_while(|backend| backend.state >= State::Unhealthy).count();
+        let failing = self.failing();
         if self.is_down() && total == 0 {
             report(
                 ProblemCode::ServiceDown,
@@ -141,12 +170,13 @@ impl ServiceHealth {
                 &start(),
             );
         } else if self.is_down() {
-            let what =
-                format!("is down, with 0 of {total} backends ready: {}", reasons(&self.backends));
+            let reasons = reasons(&Vec::from_iter(&self.backends));
+            let what = format!("is down, with 0 of {total} backends ready: {reasons}");
             report(ProblemCode::ServiceDown, what, &ps);
-        } else if failing > 0 {
-            let reasons = reasons(&self.backends[..failing]);
-            let what = format!("has {failing} of {total} backends failing: {reasons}");
+        } else if let Some(best) = failing.last() {
+            let verdict = if best.state == State::Starting { "not ready" } else { "failing" };
+            let reasons = reasons(&failing);
+            let what = format!("has {} of {total} backends {verdict}: {reasons}", failing.len());
             report(ProblemCode::ServiceDegraded, what, &ps);
         } else if let (0, Some(ServiceHistory::EmptySince(since))) = (total, self.history)
             && now.saturating_duration_since(since) >= EMPTY_GRACE
@@ -191,7 +221,7 @@ impl ServiceHealth {
 
 /// Lists the first few backends, each with the reason why it gets no new connections: `web1 on h2
 /// (reason); web2 on h3 (reason); web3 on h3 (reason); and 4 more`.
-fn reasons(backends: &[Backend]) -> String {
+fn reasons(backends: &[&Backend]) -> String {
     let shown = backends.iter().take(REASONS_SHOWN);
     let mut parts: Vec<_> = shown
         .map(|backend| {
@@ -208,7 +238,8 @@ fn reasons(backends: &[Backend]) -> String {
 pub(crate) fn service_health(agent: &Agent, state: &ClusterState) -> Vec<ServiceHealth> {
     let unreachable = agent.backends.unreachable.borrow().clone();
     let histories = agent.status_cache.services.borrow().clone();
-    assess(state, &unreachable, &histories, &agent.deployment_ages, Instant::now())
+    let failures = &mut agent.status_cache.failures.lock();
+    assess(state, &unreachable, &histories, failures, &agent.deployment_ages, Instant::now())
 }
 
 pub(super) fn problems(
@@ -233,13 +264,16 @@ pub(super) fn notice(
     (!names.is_empty()).then(|| format!("services without backends: {}", some_of(&names)))
 }
 
+/// Judges the services, and updates their `failures`.
 fn assess(
     state: &ClusterState,
     unreachable: &Unreachable,
     histories: &Histories,
+    failures: &mut Failures,
     ages: &DeploymentAges,
     now: Instant,
 ) -> Vec<ServiceHealth> {
+    let earlier = std::mem::take(failures);
     if state.services.is_empty() {
         return Vec::new();
     }
@@ -259,14 +293,23 @@ fn assess(
         backends.sort_by(|a, b| (&a.name, a.state).cmp(&(&b.name, b.state)));
         backends.dedup_by(|a, b| a.name == b.name);
         backends.sort_by_key(|backend| std::cmp::Reverse(backend.state));
-        ServiceHealth {
+        let record = state.deployment_of(service);
+        let replicas = record.map_or(0, |record| {
+            record.replicas.saturating_sub(requests::jobs::count_completed(state, record))
+        });
+        let health = ServiceHealth {
             name: service.name(),
             backends,
             history: histories.get(&service.id).copied(),
             project: service.body.spec.project.clone().unwrap_or_default(),
-            has_replicas: state.deployment_of(service).is_some_and(|record| record.replicas > 0),
-            must_run: state.deployment_of(service).is_some_and(must_run),
+            replicas: replicas as usize,
+            earlier: earlier.get(&service.id).copied().unwrap_or_default(),
+            must_run: record.is_some_and(must_run),
+        };
+        if let Some(failure) = health.failure() {
+            failures.insert(service.id, failure);
         }
+        health
     };
     let is_wanted = |service: &&Service| {
         !requests::deployments::is_stopping(state, service)
@@ -290,6 +333,12 @@ fn endpoints(
             // indefinitely.
             Some(Ineligible::Starting) if unreachable.has(endpoint) => {
                 Some(Ineligible::Unreachable)
+            }
+            // An agent drains an unhealthy container before it restarts it.
+            Some(Ineligible::Draining)
+                if state.health.get(&id).is_some_and(|known| known.health == Health::Unhealthy) =>
+            {
+                Some(Ineligible::Unhealthy)
             }
             other => other,
         };

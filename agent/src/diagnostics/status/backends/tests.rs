@@ -16,6 +16,7 @@ struct Scene {
     web: ServiceId,
     unreachable: Unreachable,
     histories: Histories,
+    failures: Failures,
     ages: DeploymentAges,
     now: Instant,
 }
@@ -26,8 +27,8 @@ impl Scene {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.grant(0, 1, app, (128, 191));
         let web = cluster.service(0, app, "web", "10.0.0.100");
-        let (unreachable, histories, ages) = Default::default();
-        Self { cluster, app, web, unreachable, histories, ages, now: Instant::now() }
+        let (unreachable, histories, failures, ages) = Default::default();
+        Self { cluster, app, web, unreachable, histories, failures, ages, now: Instant::now() }
     }
 
     fn spec(&mut self) -> &mut ServiceSpec {
@@ -57,7 +58,14 @@ impl Scene {
         let state = &self.cluster.state;
         problems(
             state,
-            &assess(state, &self.unreachable, &self.histories, &self.ages, self.now),
+            &assess(
+                state,
+                &self.unreachable,
+                &self.histories,
+                &mut self.failures,
+                &self.ages,
+                self.now,
+            ),
             self.now,
         )
     }
@@ -81,6 +89,48 @@ fn failing_backends_degrade_a_service_and_then_take_it_down() {
     for part in ["0 of 2", "web0 on host0", "connection refused", "cannot reach its node"] {
         assert!(message.contains(part), "{message}");
     }
+}
+
+#[test]
+fn a_problem_lasts_through_a_restart_until_the_backend_is_ready() {
+    for (others, problem) in [(0, ServiceDown), (1, ServiceDegraded)] {
+        let mut scene = Scene::new();
+        scene.cluster.publish(scene.web, vec![PublishedPort::new(80, 8080)]);
+        if others > 0 {
+            scene.start(1);
+        }
+        let stopped = scene.cluster.state.clone();
+        let failed = scene.start(0);
+        scene.set(failed, Health::Unhealthy, false);
+        assert_eq!(scene.codes(), [problem]);
+        scene.set(failed, Health::Unhealthy, true);
+        assert_eq!(scene.codes(), [problem, BackendDrained]);
+        scene.cluster.state = stopped;
+        scene.problems();
+        let restarted = scene.start(0);
+        scene.set(restarted, Health::Starting, false);
+        assert_eq!(scene.codes(), [problem]);
+        scene.set(restarted, Health::Healthy, false);
+        assert_eq!(scene.codes(), NONE);
+        assert!(scene.failures.is_empty());
+    }
+}
+
+#[test]
+fn a_new_agent_reports_the_deployed_replicas_that_are_still_starting() {
+    let mut scene = Scene::new();
+    scene.spec().project = Some("shop".into());
+    scene.cluster.deployment().replicas = 2;
+    let backends = [0, 1].map(|node| scene.start(node));
+    for id in backends {
+        scene.cluster.label_as_deployed(id);
+        scene.set(id, Health::Starting, false);
+    }
+    assert_eq!(scene.codes(), [ServiceDown]);
+    scene.set(backends[0], Health::Healthy, false);
+    assert_eq!(scene.codes(), [ServiceDegraded]);
+    scene.cluster.deployment().replicas = 1;
+    assert_eq!(scene.codes(), NONE, "an update starts the replacement first");
 }
 
 #[test]
@@ -149,6 +199,8 @@ fn a_deployed_server_without_ports_is_down_without_its_replicas() {
     assert_eq!(scene.codes(), [ServiceDown]);
 
     scene.cluster.deployment().is_unfinished = true;
+    assert_eq!(scene.codes(), [ServiceDown], "an update is no recovery");
+    scene.failures.clear();
     assert_eq!(scene.codes(), NONE, "an update may stop it");
     scene.now += UPDATE_GRACE;
     assert_eq!(scene.codes(), [ServiceDown], "the update was killed");
