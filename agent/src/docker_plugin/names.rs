@@ -8,7 +8,9 @@ use api::names::{check_service_name, resolvable};
 use bollard::models::ContainerInspectResponse;
 use desired::replica_names::is_task_name;
 use gossip::service::Health;
-use gossip::{Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, Level, NodeId};
+use gossip::{
+    Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, Level, NodeId,
+};
 
 use keeper::docker as protocol;
 
@@ -185,7 +187,12 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
 
 /// Adds the name of a replica's task to its aliases. A worker without the `names` permission waits
 /// for level 7, because a 0.5.0 host would reject the alias and advise granting that permission.
-fn add_task_name(state: &ClusterState, node: NodeId, container: &Container, body: &mut EndpointBody) {
+fn add_task_name(
+    state: &ClusterState,
+    node: NodeId,
+    container: &Container,
+    body: &mut EndpointBody,
+) {
     // An image that was committed from a task has that task's label.
     if container.inherits_service || body.is_one_off() {
         return;
