@@ -128,7 +128,8 @@ impl ServiceHealth {
 
     /// The backends that fail, and those that start in place of a missing or failed one.
     fn failing(&self) -> Vec<&Backend> {
-        let expected = if self.replicas > 0 { self.replicas } else { self.earlier.backends };
+        // While a deployment changes the service, only the backends that have failed are missing.
+        let expected = if self.must_run { self.replicas } else { self.earlier.backends };
         let is_short = self.count(&[State::Ready]) < expected;
         let fails = |backend: &&Backend| {
             backend.state >= State::Unhealthy || is_short && backend.state == State::Starting
