@@ -137,7 +137,13 @@ impl<'a> QuorumGuard<'a> {
         let survey = self.survey().await?;
         let healthy = stopping.iter().filter(|container| survey.is_healthy(container)).count();
         if healthy > self.quorum.may_stop(survey.count_healthy()) {
-            return Err(self.refusal(&survey));
+            let mut refusal = self.refusal(&survey);
+            if healthy > self.quorum.parallelism {
+                refusal = refusal
+                    .because_of(format!("this command stops {healthy} replicas together"))
+                    .hint("add `--ignore-quorum` to accept an outage");
+            }
+            return Err(refusal);
         }
         Ok(())
     }
@@ -197,6 +203,7 @@ impl<'a> QuorumGuard<'a> {
         let has_agent_check = detail
             .as_ref()
             .is_some_and(|detail| matches!(detail.service.health, HealthGate::Check(_)));
+        let has_definition = detail.is_some();
         let backends = detail.map(|detail| detail.serving).unwrap_or_default();
 
         let mut survey = Survey::default();
@@ -215,7 +222,7 @@ impl<'a> QuorumGuard<'a> {
         }
         let placement = world.placement(self.key).into_iter();
         for (node, placed) in placement.filter(|(node, _)| !self.nodes.contains(node)) {
-            if scope.local_only {
+            if scope.local_only && has_definition {
                 let ready = backends.iter().filter(|backend| backend.node == node && backend.ready);
                 let ready = BTreeSet::from_iter(ready.map(|backend| &backend.container)).len();
                 // A worker can announce any number of backends.
@@ -225,6 +232,9 @@ impl<'a> QuorumGuard<'a> {
                 }
             } else if world.is_down(node) {
                 survey.faults.push(format!("{node} is {}", world.absence(node)));
+            } else if scope.local_only {
+                // Without backends, as under `network_mode: host`, only its node's state is known.
+                survey.elsewhere += placed;
             }
         }
         Ok(survey)
