@@ -11,7 +11,6 @@ mod startup;
 mod state;
 pub(crate) mod summary;
 mod suspect;
-mod traces;
 mod withdraw;
 
 use std::os::unix::net::UnixStream;
@@ -29,7 +28,6 @@ pub(crate) use requester::Requesters;
 pub(crate) use startup::Startup;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub(crate) use suspect::Suspect;
-pub(crate) use traces::DockerTraces;
 pub use withdraw::withdraw;
 
 /// Whether Docker seems to run. This check does not connect: with socket activation, a connection

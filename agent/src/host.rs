@@ -2,6 +2,7 @@
 //! echo probes.
 
 pub(crate) mod advertise;
+pub(crate) mod docker_traces;
 pub(crate) mod echo;
 pub(crate) mod interfaces;
 pub(crate) mod netns;

@@ -8,7 +8,7 @@ pub mod containers;
 pub mod crashes;
 pub mod data_moves;
 pub mod deployments;
-pub mod dns_family;
+mod dns_family;
 pub mod endpoints;
 pub mod failover;
 pub mod host_binding;

@@ -2,6 +2,7 @@
 
 pub mod check;
 pub mod discovery;
+mod hostname;
 pub mod parents;
 pub mod routes;
 
@@ -13,9 +14,8 @@ use gossip::{ClusterState, Level};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 
-use crate::dns_family::has_ipv4_only_hostname;
-
 pub use check::check;
+pub use hostname::has_ipv4_only_hostname;
 
 /// All networks, sorted by name.
 pub fn list(state: &ClusterState) -> Vec<Network> {

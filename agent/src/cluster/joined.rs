@@ -24,7 +24,7 @@ use super::events::Events;
 use super::locks::MemberLocks;
 use super::probe_history::ProbeHistory;
 use super::tunnels::ProbeReport;
-use crate::docker_engine::DockerTraces;
+use crate::host::docker_traces::DockerTraces;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;

@@ -26,7 +26,7 @@ use std::time::Duration;
 use desired::local::PersistentState;
 use gossip::EndpointId;
 use overlay::kernel::netns::Netns;
-use requests::dns_family::has_ipv4_only_hostname;
+use requests::networks::has_ipv4_only_hostname;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
