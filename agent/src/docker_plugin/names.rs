@@ -71,11 +71,15 @@ pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container
             if container.inherits_service && !named.is_one_off() {
                 named = without_inherited_traffic(state, named, container, aliases);
             }
-            add_task_name(state, node, container, &mut named);
+            let recorded = &endpoint.body;
+            let is_new = recorded.name.is_none() && recorded.aliases.is_empty();
+            // A write for the task's name alone would pass a contested name to another replica.
+            if is_new || recorded.aliases.iter().any(|alias| is_task_name(recorded, alias)) {
+                add_task_name(state, node, container, &mut named);
+            }
             named.container = discovered(state, &endpoint.body, container);
             details::enforce_limits(&mut named, &mut quota);
             // Labels make a new endpoint a backend, which is eligible without a health record.
-            let is_new = endpoint.body.name.is_none() && endpoint.body.aliases.is_empty();
             let awaits_health =
                 is_new && container.health.is_some() && !state.health.contains_key(id);
             if named != *endpoint.body && !awaits_health {
@@ -326,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workers_running_task_gets_its_name_at_level_7() {
+    fn a_workers_task_gets_its_name_only_when_it_starts_at_level_7() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(2, app, "x", "10.0.0.2");
@@ -334,12 +338,21 @@ mod tests {
         let labels =
             [(compose::PROJECT, "shop"), (compose::SERVICE, "web"), (compose::TASK_NAME, task)];
         let web = container(id, "web", &labels);
-        let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
-        cluster.edit(id).body = body.into();
+        let plain = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+        let unnamed = EndpointBody { name: None, aliases: Vec::new(), ..plain.clone() };
+        let mut with_task = plain.clone();
+        with_task.aliases.push(task.to_owned());
         let running = [web];
-        for (level, writes) in [(Level::HISTORY, 0), (Level::PATHS, 1)] {
+        for (level, recorded, expected) in [
+            (Level::HISTORY, &unnamed, Some(&plain)),
+            (Level::PATHS, &unnamed, Some(&with_task)),
+            (Level::PATHS, &plain, None),
+            (Level::PATHS, &with_task, None),
+        ] {
             cluster.state.compatibility.level = level;
-            assert_eq!(drafts(&cluster.state, cluster.node(2), &running).len(), writes);
+            cluster.edit(id).body = recorded.clone().into();
+            let written = drafts(&cluster.state, cluster.node(2), &running);
+            assert_eq!(written, Vec::from_iter(expected.map(|body| body.draft())), "{level}");
         }
     }
 
