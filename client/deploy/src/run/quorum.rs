@@ -233,8 +233,10 @@ impl<'a> QuorumGuard<'a> {
             } else if world.is_down(node) {
                 survey.faults.push(format!("{node} is {}", world.absence(node)));
             } else if scope.local_only {
-                // Without backends, as under `network_mode: host`, only its node's state is known.
-                survey.elsewhere += placed;
+                // It has no backends, as under `network_mode: host`.
+                let fault =
+                    format!("only `overlayd up` can read the health of a replica on {node}");
+                survey.faults.push(fault);
             }
         }
         Ok(survey)
