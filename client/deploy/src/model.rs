@@ -2,6 +2,7 @@
 //!
 //! A node is identified by its name and a service by its Compose key, unless stated otherwise.
 
+mod contract;
 pub(crate) mod data_move;
 mod image;
 mod jobs;
@@ -26,6 +27,7 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
+pub(crate) use self::contract::*;
 pub(crate) use self::data_move::*;
 pub(crate) use self::image::*;
 pub(crate) use self::jobs::*;

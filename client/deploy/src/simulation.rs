@@ -39,6 +39,7 @@ mod project;
 mod quorum;
 mod releases;
 mod restarts;
+mod rolling_networks;
 mod sampling;
 mod scripts;
 mod seed_copies;

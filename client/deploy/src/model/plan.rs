@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::{Deployment, Dialect, Standby};
 
-use super::{Container, ContainerIds, Quorum, State};
+use super::{Container, ContainerIds, ContractChange, Quorum, State};
 
 /// The part of a project that a command changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +77,7 @@ pub(crate) struct ServicePlan {
     pub(crate) key: String,
     /// Why an old container stops before its replacement starts, such as "it is a job".
     pub(crate) stop_first: Option<String>,
+    pub(crate) contract_change: ContractChange,
     /// The limit on unavailable replicas, if the service is replicated and has data.
     pub(crate) quorum: Option<Quorum>,
     /// The containers that were replaced while their node was down. They are removed first.
@@ -108,6 +109,13 @@ pub(crate) struct ServicePlan {
 }
 
 impl ServicePlan {
+    /// Whether the networks change while the replicas are replaced in batches. A joint move gains
+    /// from a switch only if the old containers keep running.
+    pub(crate) fn rolls_across_networks(&self) -> bool {
+        self.contract_change == ContractChange::SharedNetworks
+            || self.contract_change == ContractChange::JointMove && self.stop_first.is_some()
+    }
+
     /// The node of each replica and standby to create.
     pub(crate) fn creations(&self) -> impl Iterator<Item = &String> {
         let replicas = self.steps.iter().filter_map(|step| match &step.new {

@@ -10,7 +10,7 @@ use api::error::escape_untrusted;
 use serde_json::Value;
 
 use super::socket::SocketMount;
-use super::{Resources, paths_overlap};
+use super::{ContractChange, Resources, paths_overlap};
 use crate::advice::Advice;
 use crate::view::{self, Map, Network, Settings, Volume};
 
@@ -62,6 +62,8 @@ pub(crate) struct Service {
     pub(crate) volumes: Value,
     /// The Docker names of the networks that overlayd provides.
     pub(crate) overlay_networks: BTreeSet<String>,
+    /// How its contract differs from the live one, once they have been compared.
+    pub(crate) contract_change: ContractChange,
     pub(crate) mounts: Vec<Mount>,
     /// The anonymous volumes that would hide the image's new files, once they have been compared.
     pub(crate) renewed_volumes: BTreeSet<String>,

@@ -3,7 +3,8 @@
 use super::observed::Observed;
 use super::replica_slots::runs;
 use crate::model::{
-    CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Quorum, Service, Source, Step,
+    CONTRACT_LABEL, Container, ContractChange, FIXED_ADDRESS, Kind, New, Project, Quorum, Service,
+    Source, Step,
 };
 
 /// Why the old containers of these steps must stop first.
@@ -96,12 +97,13 @@ fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
         && targets.all(|node| leaving().all(|old| old.node != *node))
 }
 
-/// Whether several replicas get a new contract. They change at once, so that stopping first would
-/// leave none to serve.
+/// Whether several replicas get a new contract at once, so that stopping first would leave none to
+/// serve.
 fn switches_several(of: &Observed<'_>) -> bool {
     let wanted = of.service.settings().label(CONTRACT_LABEL);
     let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
     (of.service.deploy.global || of.replicas() > 1)
+        && of.service.contract_change != ContractChange::SharedNetworks
         && of.containers.iter().chain(&of.standbys).any(differs)
 }
 

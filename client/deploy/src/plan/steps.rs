@@ -75,6 +75,7 @@ pub(super) fn plan(
     let mut plan = ServicePlan {
         key: of.key.to_owned(),
         stop_first: order::stop_first(project, of, &steps),
+        contract_change: of.service.contract_change.clone(),
         quorum: order::quorum(of, reachable.len(), completed.len()),
         fenced: of.fenced.iter().copied().cloned().collect(),
         steps,

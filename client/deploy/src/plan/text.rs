@@ -4,7 +4,10 @@ use api::error::harmless;
 use api::text::{count, millis};
 use api::types::Standby;
 
-use crate::model::{Container, Health, New, Plan, ServicePlan, StandbyPlan, State, Step};
+use super::replica_slots::runs;
+use crate::model::{
+    Container, ContractChange, Health, New, Plan, ServicePlan, StandbyPlan, State, Step,
+};
 
 /// One line for each change and each unchanged service. The notices and `blocked` are left out.
 pub(crate) fn text(plan: &Plan) -> String {
@@ -46,6 +49,7 @@ fn lines(plan: &ServicePlan, drained: &[String], file_changes: Vec<String>) -> V
     {
         lines.push(format!("stops first, because {reason}"));
     }
+    lines.extend(switch(plan));
     lines.extend(plan.steps.iter().filter_map(step));
     for node in plan.after.replaced.difference(&plan.during.replaced) {
         lines.push(format!("give up the containers on {node}, which is left out"));
@@ -69,6 +73,44 @@ fn lines(plan: &ServicePlan, drained: &[String], file_changes: Vec<String>) -> V
         }
         _ => format!("keep standby {}", named(standby)),
     }));
+    lines
+}
+
+/// Says why several replicas are replaced together, and how to avoid an outage.
+fn switch(plan: &ServicePlan) -> Vec<String> {
+    const TWO_STEPS: &str = "first deploy it on both the old and the new networks, and then \
+                             remove the old ones";
+    let stopping = plan.steps.iter().flat_map(|step| &step.old).filter(|old| runs(old));
+    let starts_any = plan.steps.iter().any(|step| step.new.is_some());
+    if stopping.count() < 2 || !starts_any || plan.rolls_across_networks() {
+        return Vec::new();
+    }
+    let (reason, remedy) = match &plan.contract_change {
+        ContractChange::None | ContractChange::SharedNetworks => return Vec::new(),
+        ContractChange::JointMove => {
+            ("it leaves a network together with other services".into(), None)
+        }
+        ContractChange::DisjointNetworks => {
+            ("the old and the new ones share no network".into(), Some(TWO_STEPS))
+        }
+        ContractChange::DisjointOverlays => {
+            ("the old and the new ones share no overlay network".into(), Some(TWO_STEPS))
+        }
+        ContractChange::ProxyNetwork(name) => (
+            format!("a proxy label names {name}, which it leaves"),
+            Some(
+                "first change the label while it is on both networks, and then remove the old one",
+            ),
+        ),
+        ContractChange::Ports => {
+            ("a target port, the probe or a proxy's upstream changes".into(), None)
+        }
+    };
+    if plan.stop_first.is_none() {
+        return vec![format!("all new replicas start together, because {reason}")];
+    }
+    let mut lines = vec![format!("all replicas stop together, because {reason}")];
+    lines.extend(remedy.map(|remedy| format!("for a rolling update, {remedy}")));
     lines
 }
 

@@ -8,14 +8,17 @@
 //! | switch | Moves all traffic to the containers of a new contract at once, with weight rules |
 //! | hold | A weight of 0 for one container, until it is ready; see [`holds`] |
 //! | move | A switch in which the service changes its networks; see [`moves`] |
-//! | standby network | In a move, a network of the version that gets no traffic |
+//! | standby network | A network that only one version is on, and that gets no traffic |
+//! | rolling across networks | A change of networks without a switch; see [`rolling`] |
 //! | switchover | The change of the networks' own settings in a run; see [`switchover`] |
 //! | lists | The restrictions `allow_to`, `allow_from` and `sources` |
 
 mod access;
+mod contracts;
 mod holds;
 mod moves;
 mod networks;
+mod rolling;
 mod sizes;
 mod switchover;
 
@@ -34,12 +37,15 @@ use tokio::sync::Mutex;
 use types::spec::AllowList;
 
 pub(super) use self::access::clients_of;
+pub(super) use self::contracts::compare_contracts;
 pub(super) use self::holds::is_held;
 use self::moves::InterruptedMoves;
 pub(super) use self::switchover::Names;
 use self::switchover::Switchover;
 use super::cluster::{Cluster, STILL_IN_USE};
-use crate::model::{ByService, CONTRACT_LABEL, Container, RUN_LABEL, ServiceName, digest};
+use crate::model::{
+    ByService, CONTRACT_LABEL, Container, RUN_LABEL, ServiceName, ServicePlan, digest,
+};
 use crate::output::combine;
 use crate::project::contract;
 
@@ -93,21 +99,17 @@ impl<'a> Definitions<'a> {
         request: &'a ApplyRequest,
         saved: &[ServiceRequest],
     ) -> Self {
-        let mut saved = by_name(saved);
+        let live = by_name(saved);
+        let saved = without_leftovers(saved);
         let wanted = by_name(&request.services);
-        let live = Mutex::new(saved.clone());
-        let moves = InterruptedMoves::new(&saved);
-        for definition in saved.values_mut() {
-            holds::remove_all(definition);
-            moves::remove_standby(definition);
-        }
+        let moves = InterruptedMoves::new(&live);
         let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
         Self {
             cluster,
             request,
             saved,
             wanted,
-            live,
+            live: Mutex::new(live),
             has_changed: Cell::new(false),
             run_id,
             is_rolling_back: Cell::new(false),
@@ -124,6 +126,12 @@ impl<'a> Definitions<'a> {
             self.request.networks.iter().filter(|network| networks.contains(&network.name));
         networks.any(|network| network.allow_to.is_some() || network.isolated)
             || self.wanted.get(key).is_some_and(is_restricted)
+    }
+
+    /// The saved and the wanted definition of a planned service, if it has both.
+    pub(super) fn transition(&self, plan: &ServicePlan) -> Option<Transition<'_>> {
+        let (old, new) = self.saved.get(&plan.key).zip(self.wanted.get(&plan.key))?;
+        Some(Transition { old, new, rolls_across_networks: plan.rolls_across_networks() })
     }
 
     /// The definition of a service that the cluster has now.
@@ -303,6 +311,16 @@ fn by_name(all: &[ServiceRequest]) -> ByName {
     all.iter().map(|service| (ServiceName::new(&service.name), service.clone())).collect()
 }
 
+/// The `live` definitions, without the holds and the standby networks of an interrupted run.
+fn without_leftovers(live: &[ServiceRequest]) -> ByName {
+    let mut all = by_name(live);
+    for definition in all.values_mut() {
+        holds::remove_all(definition);
+        moves::remove_standby(definition);
+    }
+    all
+}
+
 /// Whether a service publishes the same host port as `port`.
 fn publishes(service: &ServiceRequest, port: &PortRequest) -> bool {
     service.ports.iter().any(|own| own.published == port.published && own.protocol == port.protocol)
@@ -330,18 +348,25 @@ fn lists(service: &ServiceRequest) -> impl Iterator<Item = &Option<BTreeSet<Stri
 pub(super) struct Transition<'a> {
     pub(super) old: &'a ServiceRequest,
     pub(super) new: &'a ServiceRequest,
+    /// Whether only the networks differ, and both versions serve on the shared ones.
+    pub(super) rolls_across_networks: bool,
 }
 
-impl Transition<'_> {
+impl<'a> Transition<'a> {
+    /// The transition of a service that does not roll across networks.
+    fn new(old: &'a ServiceRequest, new: &'a ServiceRequest) -> Self {
+        Self { old, new, rolls_across_networks: false }
+    }
+
     /// Whether no definition suits both the old and the new containers.
     pub(super) fn changes_contract(self) -> bool {
-        contract(self.old) != contract(self.new)
+        !self.rolls_across_networks && contract(self.old) != contract(self.new)
     }
 
     /// Whether an interrupted run has switched the definition away from a container's contract.
     pub(super) fn has_left_behind(self, container: &Container) -> bool {
-        let own = container.label(CONTRACT_LABEL);
-        !self.changes_contract() && own.is_some_and(|own| own != contract(self.new))
+        let is_foreign = |own: &str| own != contract(self.old) && own != contract(self.new);
+        !self.changes_contract() && container.label(CONTRACT_LABEL).is_some_and(is_foreign)
     }
 
     /// The definition under which old and new containers serve together. It has the old labels.
@@ -370,7 +395,7 @@ impl Transition<'_> {
         {
             both.weights.insert(0, rule.clone());
         }
-        self.widen(both)
+        self.on_shared_networks(self.widen(both))
     }
 
     /// The old definition, without traffic for the containers of the new contract.
@@ -388,11 +413,8 @@ impl Transition<'_> {
     /// of either can start under it.
     pub(super) fn on_both_networks(self, mut definition: ServiceRequest) -> ServiceRequest {
         if definition.allow_to.is_some() || definition.allow_from.is_some() {
-            for (name, attachment) in self.old.networks.iter().chain(&self.new.networks) {
-                if !definition.networks.keys().any(|known| known.eq_ignore_ascii_case(name)) {
-                    definition.networks.insert(name.clone(), attachment.clone());
-                }
-            }
+            moves::add_networks(&mut definition, self.old);
+            moves::add_networks(&mut definition, self.new);
         }
         definition
     }
@@ -407,7 +429,7 @@ impl Transition<'_> {
     /// Allows the placements and the outbound destinations of both versions, and the new clients
     /// on the ports of both.
     fn widen(self, definition: ServiceRequest) -> ServiceRequest {
-        let Self { old, new } = self;
+        let Self { old, new, .. } = self;
         let is_anywhere = old.nodes.is_empty() || new.nodes.is_empty();
         let nodes = if is_anywhere { BTreeSet::new() } else { &old.nodes | &new.nodes };
         let both = old.allow_to.as_ref().zip(new.allow_to.as_ref()).map(|(old, new)| old | new);
@@ -527,7 +549,7 @@ mod tests {
         let old = ServiceRequest { networks: on("old"), ..web("traefik.port", "80", "h1") };
         let (allow_to, allow_from) = (Some([].into()), Some([].into()));
         let new = ServiceRequest { networks: on("new"), allow_to, allow_from, ..old.clone() };
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         for step in [transition.both(), transition.only_old(), transition.only_new()] {
             assert_eq!((&step.allow_to, &step.allow_from), (&new.allow_to, &new.allow_from));
             assert!(step.networks.contains_key("new"));
@@ -539,7 +561,7 @@ mod tests {
         let list = |texts: &str| Some(texts.split(' ').map(String::from).collect());
         let old = ServiceRequest { allow_from: list("api:80 gone:80"), ..web("a", "b", "h1") };
         let new = ServiceRequest { allow_from: list("api:81"), ..old.clone() };
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         for step in [transition.both(), transition.only_old(), transition.only_new()] {
             assert_eq!(step.allow_from, list("api:80 api:81"));
         }
@@ -549,7 +571,7 @@ mod tests {
     fn both_versions_serve_under_the_old_labels_on_the_nodes_of_either() {
         let old = web("traefik.rule", "a", "h1");
         let new = ServiceRequest { one_replica: true, ..web("traefik.rule", "b", "h2") };
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         assert!(!transition.changes_contract());
         let both = transition.both();
         assert_eq!((both.labels, both.nodes.len(), both.one_replica), (old.labels, 2, false));
@@ -558,17 +580,17 @@ mod tests {
     #[test]
     fn a_new_hostname_applies_before_its_containers_start() {
         let (old, new) = (web(HOSTNAME, "old", "h1"), web(HOSTNAME, "new", "h1"));
-        assert_eq!(Transition { old: &old, new: &new }.both().labels, new.labels);
+        assert_eq!(Transition::new(&old, &new).both().labels, new.labels);
     }
 
     #[test]
     fn an_interrupted_switch_resumes_on_the_same_side() {
         let (old, new) = (web("traefik.port", "80", "h1"), web("traefik.port", "81", "h1"));
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         assert!(transition.changes_contract());
         let (before, after) = (transition.only_old(), transition.only_new());
-        assert_eq!(Transition { old: &before, new: &new }.only_old(), before);
-        assert_eq!(Transition { old: &after, new: &new }.both(), after);
+        assert_eq!(Transition::new(&before, &new).only_old(), before);
+        assert_eq!(Transition::new(&after, &new).both(), after);
         assert_eq!([without_switch(&before), without_switch(&after)], [old, new]);
     }
 }

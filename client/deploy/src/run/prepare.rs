@@ -14,6 +14,7 @@ use super::checks::{
 };
 use super::cluster::Cluster;
 use super::copies::Copies;
+use super::definitions::compare_contracts;
 use super::fleet::Fleet;
 use super::image_volumes::{ImageVolumes, VolumeSurvey};
 use super::images::{Images, ReleaseImages, unresolved};
@@ -193,6 +194,7 @@ impl Prepared {
         };
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
+        compare_contracts(cluster, &state.services, &input.request.services, &mut project).await?;
         let mut plan = plan::plan(&project, &world, &scope)?;
         while Box::pin(images.mark_unsupported(&fleet, &project, &plan, &mut world, cluster.output))
             .await

@@ -131,8 +131,7 @@ impl<'a> Update<'a> {
     /// The old and the new definition, if the service has both and its containers change.
     pub(super) fn transition(&self) -> Option<Transition<'a>> {
         let definitions = self.run.definitions.as_ref().filter(|_| !self.tasks.is_empty())?;
-        let key = &self.plan.key;
-        Some(Transition { old: definitions.saved.get(key)?, new: definitions.wanted.get(key)? })
+        definitions.transition(self.plan)
     }
 
     /// Whether an interrupted run has switched the definition away from a container's contract.
@@ -183,7 +182,9 @@ impl<'a> Update<'a> {
     }
 
     async fn end(&self) -> Result<(), Failure> {
-        if let Some(definitions) = &self.run.definitions {
+        if let Some(definitions) = &self.run.definitions
+            && !self.has_abandoned_tasks()
+        {
             definitions.end_move(&self.plan.key);
         }
         self.write_final_records().await
@@ -228,6 +229,7 @@ impl<'a> Update<'a> {
         match self.transition() {
             None if self.service.record.is_none() => definitions.remove(&self.plan.key).await,
             Some(transition) if !transition.changes_contract() => {
+                definitions.activate_shared(transition).await?;
                 definitions.define(&transition.both()).await
             }
             Some(transition) if self.is_additive() => self.switch_to_new(transition).await,

@@ -31,9 +31,10 @@ pub(super) struct Watch {
     dependencies: Vec<(String, String)>,
     /// The nodes and volumes that hold data, by service and target.
     data: BTreeMap<(String, String), BTreeSet<(&'static str, String)>>,
-    /// How many replicas must keep working, for the services with data.
+    /// How many replicas must keep working on a common network, for the services with data.
     quorums: BTreeMap<String, usize>,
-    /// The services that have had fewer. Only an automatic rollback may cause that.
+    /// The services that have had fewer. Only an automatic rollback or an announced switch may cause
+    /// that.
     lost_quorums: BTreeSet<String>,
     files: FilesInEffect,
     violations: BTreeSet<String>,
@@ -43,6 +44,8 @@ pub(super) struct Watch {
 
 impl Watch {
     pub(super) fn new(state: &State, command: Command, file: &File) -> Self {
+        let is_published_cluster =
+            |key: &str, service: &Value| file.replicas(key) > 2 && service["ports"].is_array();
         let keeps_serving = |(key, service): &(&String, &Value)| {
             // These commands interrupt a service that has one replica.
             let stops_first = command == Command::Restart
@@ -51,7 +54,7 @@ impl Watch {
                     && !matches!(command, Command::Vacate | Command::Rebalance | Command::Scale);
             !command.removes()
                 && (!stops_first || file.replicas(key) > 1)
-                && service["volumes"].is_null()
+                && (service["volumes"].is_null() || is_published_cluster(key, service))
                 && service["container_name"].is_null()
                 && state.hosts.keys().all(|viewer| is_served(state, key, viewer))
         };
@@ -70,7 +73,8 @@ impl Watch {
             let is_exempt = command.removes() || state.ignores_quorum || deploy.global;
             let has_limit = service["volumes"].is_array() && deploy.update.parallelism > 0;
             let needed = (deploy.replicas as usize).saturating_sub(deploy.update.parallelism);
-            (has_limit && !is_exempt).then(|| (key.clone(), needed.min(count_working(state, key))))
+            (has_limit && !is_exempt)
+                .then(|| (key.clone(), needed.min(count_connected(state, key))))
         };
         Self {
             quorums: file.services().filter_map(quorum).collect(),
@@ -88,7 +92,8 @@ impl Watch {
         self.violations.extend(unsafe_standbys(state));
         self.violations.extend(unsafe_releases(state));
         self.violations.extend(self.files.violations(state));
-        let lost = self.quorums.iter().filter(|(key, needed)| count_working(state, key) < **needed);
+        let lost =
+            self.quorums.iter().filter(|(key, needed)| count_connected(state, key) < **needed);
         self.lost_quorums.extend(lost.map(|(key, _)| key.clone()));
         let now = Instant::now();
         let mut writers = BTreeMap::new();
@@ -131,7 +136,11 @@ impl Watch {
     pub(super) fn violations(&self, output: &str) -> Vec<String> {
         let silent = self.abandoned.iter().filter(|volume| !output.contains(*volume));
         let silent = silent.map(|volume| format!("an empty volume replaces {volume} silently"));
-        let lost = self.lost_quorums.iter().filter(|_| !output.contains("Rolling back"));
+        let is_excused = |key: &str| {
+            output.contains("Rolling back")
+                || output.contains(&format!("{key}: all replicas stop together"))
+        };
+        let lost = self.lost_quorums.iter().filter(|key| !is_excused(key));
         let lost = lost.map(|key| format!("{key} loses its quorum"));
         self.violations.iter().cloned().chain(silent).chain(lost).collect()
     }
@@ -141,6 +150,19 @@ impl Watch {
 pub(super) fn count_working(state: &State, key: &str) -> usize {
     let own = state.containers_of(key).into_iter();
     own.filter(|(node, own)| !state.down.contains(node) && own.works(Instant::now())).count()
+}
+
+/// The most working containers of a service that share a network.
+fn count_connected(state: &State, key: &str) -> usize {
+    let mut counts = BTreeMap::new();
+    for (node, own) in state.containers_of(key) {
+        if !state.down.contains(node) && own.works(Instant::now()) {
+            for network in &own.spec.networks {
+                *counts.entry(network).or_default() += 1;
+            }
+        }
+    }
+    counts.into_values().max().unwrap_or_else(|| count_working(state, key))
 }
 
 fn is_served(state: &State, key: &str, viewer: &str) -> bool {

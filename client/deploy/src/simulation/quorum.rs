@@ -20,7 +20,7 @@ use super::with_paused_clock;
 const FLAG: &str = "--ignore-quorum";
 
 /// A Swarm file whose service `db` has a volume for each slot.
-fn members(page: &str, replicas: u32, parallelism: u32) -> Value {
+pub(super) fn members(page: &str, replicas: u32, parallelism: u32) -> Value {
     let update = json!({"parallelism": parallelism, "monitor": "1s"});
     let db = json!({
         "volumes": [{"type": "volume", "source": "data", "target": "/data"}],
@@ -34,20 +34,20 @@ fn three(page: &str) -> Rc<File> {
     File::new(members(page, 3, 1))
 }
 
-fn add_host(state: &mut State) {
+pub(super) fn add_host(state: &mut State) {
     state.level = 7;
     state.hosts.insert("h3", Docker::default());
 }
 
 /// Three hosts, after the deployment of `file`.
-async fn deployed(file: &Rc<File>) -> State {
+pub(super) async fn deployed(file: &Rc<File>) -> State {
     let mut state = State::new();
     add_host(&mut state);
     succeeds(&state, Command::Save, file).await.state
 }
 
 /// Runs a command, and requires that it keeps the invariants.
-async fn watched(state: &State, command: Command, file: &Rc<File>) -> Outcome {
+pub(super) async fn watched(state: &State, command: Command, file: &Rc<File>) -> Outcome {
     let outcome = run(state, command, file, None).await;
     assert!(outcome.violations.is_empty(), "{:?} in {}", outcome.violations, outcome.output);
     outcome

@@ -67,8 +67,14 @@ pub(super) fn restricted(file: Value) -> Value {
 }
 
 pub(super) fn on_network(file: Value, network: &str) -> Value {
-    let mut file = with(file, "networks", json!({network: null}));
-    file["networks"] = json!({network: {}});
+    on_networks(file, &[network])
+}
+
+/// Puts all services on these networks. In the model, the first name is the oldest network.
+pub(super) fn on_networks(file: Value, names: &[&str]) -> Value {
+    let section = |entry: Value| Value::from_iter(names.iter().map(|name| (*name, entry.clone())));
+    let mut file = with(file, "networks", section(Value::Null));
+    file["networks"] = section(json!({}));
     file
 }
 

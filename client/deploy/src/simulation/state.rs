@@ -345,7 +345,11 @@ pub(super) fn stored(definitions: &[ServiceRequest]) -> Vec<ServiceRequest> {
 
 /// The network through which a service's ports go. The first name stands for the oldest network.
 pub(super) fn active_network(definition: &ServiceRequest) -> Option<&String> {
-    definition.labels.get("overlayd.networks.active").or(definition.networks.keys().next())
+    let active = definition.labels.get("overlayd.networks.active");
+    let is_active = |name: &&String| {
+        active.is_none_or(|list| list.split(',').any(|listed| listed.eq_ignore_ascii_case(name)))
+    };
+    definition.networks.keys().find(is_active)
 }
 
 /// The node to which a service is pinned.

@@ -59,7 +59,7 @@ impl Definitions<'_> {
     }
 
     /// Changes the live definition of a service, if it has one.
-    async fn edit(
+    pub(super) async fn edit(
         &self,
         key: &str,
         change: impl FnOnce(&mut ServiceRequest),

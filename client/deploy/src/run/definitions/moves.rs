@@ -5,25 +5,29 @@
 //! them for open connections afterwards.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::types::ServiceRequest;
 
+use super::contracts::differs_only_in_networks;
 use super::{ByName, Definitions, Names, Transition, switch_rule, without_switch};
-use crate::model::ServiceName;
-use crate::project::contract;
+use crate::model::{ServiceName, network_names};
 
 /// The label that lists the networks of the version that gets traffic, separated by commas.
 const ACTIVE_LABEL: &str = "overlayd.networks.active";
 /// The label that lists the networks of the other version.
 const STANDBY_LABEL: &str = "overlayd.networks.standby";
 /// The default TTL of a service's DNS records.
-const DNS_TTL: Duration = Duration::from_secs(5);
+pub(super) const DNS_TTL: Duration = Duration::from_secs(5);
 
 /// The moves that an interrupted run has left.
 pub(super) struct InterruptedMoves {
     /// Each of their definitions, with only the networks that are not active.
     standby_sides: ByName,
+    /// The services whose versions share a network. Their containers keep getting traffic, so they
+    /// need the service and its lists on the standby networks too.
+    overlapping: Names,
     /// The services whose standby networks this run has given up.
     ended: RefCell<Names>,
 }
@@ -31,6 +35,7 @@ pub(super) struct InterruptedMoves {
 impl InterruptedMoves {
     pub(super) fn new(live: &ByName) -> Self {
         let mut standby_sides = ByName::default();
+        let mut overlapping = Names::new();
         for (name, staged) in live.iter().filter(|(_, own)| own.labels.contains_key(ACTIVE_LABEL)) {
             let mut active = staged.clone();
             remove_standby(&mut active);
@@ -38,9 +43,14 @@ impl InterruptedMoves {
             standby.networks.retain(|network, _| !active.networks.contains_key(network));
             if !standby.networks.is_empty() {
                 standby_sides.insert(name, standby);
+                let listed = staged.labels.get(STANDBY_LABEL).map_or("", String::as_str);
+                let active = network_names(&active);
+                if listed.split(',').any(|network| active.contains(&network.to_lowercase())) {
+                    overlapping.insert(name.clone());
+                }
             }
         }
-        Self { standby_sides, ended: RefCell::default() }
+        Self { standby_sides, overlapping, ended: RefCell::default() }
     }
 
     pub(super) fn standby_side(&self, name: &str) -> Option<&ServiceRequest> {
@@ -63,11 +73,13 @@ impl Definitions<'_> {
         self.moves.ended.borrow_mut().insert(ServiceName::new(key));
     }
 
-    /// Adds the standby networks on which a service [still serves](Self::serves_on_standby).
+    /// Adds the standby networks on which a service [still serves](Self::serves_on_standby), or
+    /// that its containers have beside an active one.
     pub(super) fn keep_standby(&self, definition: &mut ServiceRequest) {
         let name = ServiceName::new(&definition.name);
         let has_ended = self.moves.ended.borrow().contains(&name) && !self.is_rolling_back.get();
-        if has_ended || !self.serves_on_standby(&name) {
+        let overlaps = self.moves.overlapping.contains(&name);
+        if has_ended || !(overlaps || self.serves_on_standby(&name)) {
             return;
         }
         let ServiceRequest { networks, labels, .. } = definition;
@@ -79,7 +91,10 @@ impl Definitions<'_> {
                 labels
                     .entry(STANDBY_LABEL.into())
                     .and_modify(|list| *list = format!("{list},{network}"))
-                    .or_insert_with(|| network.clone());
+                    .or_insert_with(|| {
+                        // The next run must find the overlap too.
+                        if overlaps { format!("{active},{network}") } else { network.clone() }
+                    });
             }
         }
     }
@@ -87,7 +102,7 @@ impl Definitions<'_> {
     /// Adds the standby networks to a definition that belongs to a switch between networks.
     pub(super) fn with_standby(&self, definition: &ServiceRequest) -> ServiceRequest {
         let versions = self.saved.get(&definition.name).zip(self.wanted.get(&definition.name));
-        let staged = versions.and_then(|(old, new)| Transition { old, new }.stage(definition));
+        let staged = versions.and_then(|(old, new)| Transition::new(old, new).stage(definition));
         staged.unwrap_or_else(|| definition.clone())
     }
 
@@ -122,25 +137,40 @@ impl Transition<'_> {
     /// Extends [`Self::only_old`] or [`Self::only_new`] to the networks of both versions. Returns
     /// `None` for any other definition, and if the networks stay the same.
     fn stage(self, definition: &ServiceRequest) -> Option<ServiceRequest> {
-        let Self { old, new } = self;
-        let rule = switch_rule(definition).filter(|_| self.changes_networks())?;
+        let Self { old, new, .. } = self;
+        // A rolling update can keep the rule of an interrupted switch, and has its own sides.
+        let is_unstaged = self.changes_networks() && !definition.labels.contains_key(ACTIVE_LABEL);
+        let rule = switch_rule(definition).filter(|_| is_unstaged)?;
         let (active, standby) = if rule.weight == 0 { (old, new) } else { (new, old) };
         let mut staged = definition.clone();
-        for (name, attachment) in &standby.networks {
-            if !staged.networks.keys().any(|known| known.eq_ignore_ascii_case(name)) {
-                staged.networks.insert(name.clone(), attachment.clone());
-            }
-        }
-        for (label, version) in [(ACTIVE_LABEL, active), (STANDBY_LABEL, standby)] {
-            let names: Vec<_> = version.networks.keys().map(String::as_str).collect();
-            staged.labels.insert(label.to_owned(), names.join(","));
-        }
+        add_networks(&mut staged, standby);
+        set_sides(&mut staged, &network_names(active), &network_names(standby));
         // If only the networks change, both versions can serve, so a cached VIP keeps working.
-        let moved = ServiceRequest { networks: new.networks.clone(), ..old.clone() };
-        if contract(&moved) == contract(new) {
+        if differs_only_in_networks(old, new) {
             staged.weights = without_switch(active).weights;
         }
         Some(staged)
+    }
+}
+
+/// Adds those networks of `other` that `definition` lacks.
+pub(super) fn add_networks(definition: &mut ServiceRequest, other: &ServiceRequest) {
+    for (name, attachment) in &other.networks {
+        if !definition.networks.keys().any(|known| known.eq_ignore_ascii_case(name)) {
+            definition.networks.insert(name.clone(), attachment.clone());
+        }
+    }
+}
+
+/// Tells the agents which of a definition's networks are active, and which to keep programmed.
+pub(super) fn set_sides(
+    definition: &mut ServiceRequest,
+    active: &BTreeSet<String>,
+    standby: &BTreeSet<String>,
+) {
+    for (label, names) in [(ACTIVE_LABEL, active), (STANDBY_LABEL, standby)] {
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        definition.labels.insert(label.to_owned(), names.join(","));
     }
 }
 
@@ -172,7 +202,7 @@ mod tests {
     #[test]
     fn each_side_of_a_move_has_both_networks_and_resumes_as_its_own_version() {
         let (old, new) = (web("a", 80), web("b", 80));
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         for (side, version) in [(transition.only_old(), &old), (transition.only_new(), &new)] {
             let mut staged = transition.stage(&side).expect("a move");
             assert!(staged.networks.keys().eq(["a", "b"]));
@@ -185,7 +215,7 @@ mod tests {
     #[test]
     fn a_move_that_also_changes_a_port_keeps_the_weights_of_the_switch() {
         let (old, new) = (web("a", 80), web("b", 81));
-        let transition = Transition { old: &old, new: &new };
+        let transition = Transition::new(&old, &new);
         for side in [transition.only_old(), transition.only_new()] {
             assert_eq!(transition.stage(&side).expect("a move").weights, side.weights);
         }

@@ -5,8 +5,8 @@ use api::error::Failure;
 use api::types::ApplyRequest;
 use codes::ErrorCode;
 
+use super::Definitions;
 use super::holds::hold_rule;
-use super::{Definitions, Transition};
 use crate::model::{ServiceName, ServicePlan};
 use crate::output::wrap;
 use crate::run::limits::json_bytes;
@@ -22,13 +22,10 @@ impl Definitions<'_> {
         plan: &ServicePlan,
     ) -> Result<(), Failure> {
         let name = ServiceName::new(&plan.key);
-        let Some((old, new)) = self.saved.get(&name).zip(self.wanted.get(&name)) else {
-            return Ok(());
-        };
-        if plan.steps.is_empty() || json_bytes(&[old, new]) < SMALL_BYTES {
+        let Some(transition) = self.transition(plan) else { return Ok(()) };
+        if plan.steps.is_empty() || json_bytes(&[transition.old, transition.new]) < SMALL_BYTES {
             return Ok(());
         }
-        let transition = Transition { old, new };
         let definitions = if transition.changes_contract() {
             vec![transition.only_old(), transition.only_new()]
         } else {

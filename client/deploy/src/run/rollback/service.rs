@@ -40,6 +40,12 @@ impl<'a> ServiceRollback<'_, 'a> {
     pub(super) async fn revert(&self, outcome: &mut Outcome) -> Result<(), Failure> {
         let Self { update, run, plan, .. } = self;
         let has_begun = update.phase() != Phase::Pending;
+        // The old standbys may be listed only once they are on the active networks.
+        if let (Some(definitions), Some(forward)) = (&run.definitions, update.transition())
+            && has_begun
+        {
+            definitions.activate_shared(forward).await?;
+        }
         if has_begun && plan.changes_failover() {
             update.announce_rollback().await?;
         }
@@ -61,7 +67,7 @@ impl<'a> ServiceRollback<'_, 'a> {
         } else {
             forward.new.clone()
         };
-        let transition = Transition { old: forward.old, new: &new };
+        let transition = Transition { new: &new, ..forward };
         if update.phase() == Phase::Switched {
             switch_back(self, transition, &steps, outcome).await?;
         } else {
@@ -73,6 +79,10 @@ impl<'a> ServiceRollback<'_, 'a> {
             if update.has_switched_standbys() && self.definition_after(outcome).await.is_none() {
                 update.switch_to_old(transition).await?;
             }
+        }
+        if let Some(definitions) = run.definitions.as_ref().filter(|_| outcome.failures.is_empty())
+        {
+            definitions.activate_version(transition, transition.old).await?;
         }
         let was_unpinned = transition.old.one_replica && !transition.new.one_replica;
         if was_unpinned && outcome.failures.is_empty() {
@@ -173,7 +183,7 @@ impl<'a> ServiceRollback<'_, 'a> {
 /// The old definition, for the containers of an earlier run that this one has started. They keep an
 /// allow list that only the files have.
 fn with_first_lists(forward: Transition<'_>) -> ServiceRequest {
-    let Transition { old, new } = forward;
+    let Transition { old, new, .. } = forward;
     ServiceRequest {
         allow_to: old.allow_to.as_ref().or(new.allow_to.as_ref()).cloned(),
         allow_from: old.allow_from.as_ref().or(new.allow_from.as_ref()).cloned(),

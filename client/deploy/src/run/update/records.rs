@@ -176,7 +176,16 @@ impl Update<'_> {
                 self.record(record.clone()).await?;
                 all(self.old().map(|old| self.run.cluster.await_removal(old))).await?;
             }
-            self.run.define_on(wanted, self.only_node()).await?;
+            let mut wanted = wanted.clone();
+            match self.transition() {
+                // The replica of an abandoned step stays on the old networks.
+                Some(transition) if self.has_abandoned_tasks() => {
+                    wanted = transition.on_shared_networks(wanted);
+                }
+                Some(transition) => definitions.activate_version(transition, &wanted).await?,
+                None => {}
+            }
+            self.run.define_on(&wanted, self.only_node()).await?;
         }
         self.record(record).await
     }

@@ -1,0 +1,109 @@
+//! Updates that add, remove or exchange a network. `invariants` checks the quorum and the ports.
+
+use serde_json::{Value, json};
+
+use super::execution::{succeeds, up};
+use super::exploration::Case;
+use super::faults::Fault;
+use super::outcome::Command;
+use super::project::File;
+use super::quorum::{add_host, deployed, members, watched};
+use super::stacks::*;
+use super::state::{State, active_network};
+use super::with_paused_clock;
+
+/// Three members with data behind a published port.
+fn cluster(page: &str, networks: &[&str]) -> Value {
+    swarm(on_port(on_networks(members(page, 3, 1), networks), 80))
+}
+
+fn update_of_cluster(old: &[&str], new: &[&str]) -> Case {
+    let case = Case::update(cluster("one", old), cluster("two", new));
+    Case { setup: add_host, command: Command::Save, ..case }
+}
+
+#[test]
+fn members_keep_their_quorum_on_the_way_to_another_network() {
+    let steps: [&[&str]; 5] = [&["b", "c"], &["a", "b", "c"], &["c"], &["c", "d"], &["b", "d"]];
+    with_paused_clock(async {
+        let mut state = deployed(&File::new(cluster("one", &["b"]))).await;
+        for networks in steps {
+            let outcome =
+                watched(&state, Command::Save, &File::new(cluster("one", networks))).await;
+            assert!(outcome.output.contains("shop is deployed"), "{}", outcome.output);
+            assert!(!outcome.output.contains("together"), "{}", outcome.output);
+            state = outcome.state;
+        }
+    });
+}
+
+#[test]
+fn addition_of_an_older_network() {
+    update_of_cluster(&["b"], &["a", "b"]).sample();
+}
+
+#[test]
+fn removal_of_the_network_of_the_ports() {
+    update_of_cluster(&["a", "b"], &["b"]).sample();
+}
+
+#[test]
+fn rollback_of_an_exchanged_network() {
+    let file = |page, networks| on_networks(restricted(web(page)), networks);
+    Case::update(file("one", &["a", "c"]), with_failure(file("two", &["b", "c"]))).sample();
+}
+
+#[test]
+fn rollback_of_a_standby_on_an_added_network() {
+    let file = |page, networks| on_networks(failing_over(page), networks);
+    let case = Case::update(file("one", &["b"]), with_failure(file("two", &["a", "b"])));
+    case.check(&[Fault::Error, Fault::Death]);
+}
+
+#[test]
+fn a_client_keeps_its_server_while_both_exchange_their_network() {
+    let file = |page: &str, inner: &str| {
+        let proxy = json!({"depends_on": {"api": {"condition": "service_healthy"}}});
+        let services = json!({"api": service(page, json!({})), "proxy": service(page, proxy)});
+        let mut file = on_networks(json!({"services": services}), &[inner, "metrics"]);
+        file["services"]["proxy"]["networks"] = json!({inner: null});
+        file
+    };
+    Case::update(file("one", "a"), with_failure(file("two", "b"))).check(&[]);
+}
+
+#[test]
+fn a_replica_that_stays_on_the_old_version_keeps_its_traffic() {
+    let file = |page, networks| {
+        let update = json!({"monitor": "1s", "failure_action": "continue"});
+        let deploy = json!({"replicas": 2, "update_config": update});
+        on_networks(with(web(page), "deploy", deploy), networks)
+    };
+    with_paused_clock(async {
+        let state = up(&State::new(), file("one", &["b"])).await.state;
+        let outcome = up(&state, file("broken", &["a", "b"])).await;
+        assert!(outcome.output.contains("only partly deployed"), "{}", outcome.output);
+        assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+        let definition = &outcome.state.records().services["web"];
+        assert_eq!(active_network(definition).expect("a network"), "shop_b");
+    });
+}
+
+#[test]
+fn the_plan_says_when_all_replicas_stop_together() {
+    let other_port = swarm(on_port(cluster("one", &["a"]), 81));
+    let changes = [
+        (cluster("one", &["b"]), "the old and the new ones share no network", true),
+        (other_port, "a target port", false),
+    ];
+    with_paused_clock(async {
+        let mut state = deployed(&File::new(cluster("one", &["a"]))).await;
+        state.is_dry_run = true;
+        for (file, reason, has_remedy) in changes {
+            let output = succeeds(&state, Command::Save, &File::new(file)).await.output;
+            let line = format!("db: all replicas stop together, because {reason}");
+            assert!(output.contains(&line), "{output}");
+            assert_eq!(output.contains("on both the old and the new networks"), has_remedy);
+        }
+    });
+}
