@@ -94,3 +94,12 @@ pub(crate) fn caused(message: String, mut cause: Failure) -> Failure {
     cause.causes.insert(0, inner);
     cause
 }
+
+/// Quotes an argument of an advised command for the shell, if it needs that.
+pub(crate) fn quote(word: &str) -> String {
+    if word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:/,".contains(&byte)) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}

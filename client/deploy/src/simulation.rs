@@ -31,6 +31,7 @@ mod jobs;
 mod known_data;
 mod mounts;
 mod networks;
+mod openings;
 mod operations;
 mod outcome;
 mod partial_rollbacks;

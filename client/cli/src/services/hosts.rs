@@ -63,6 +63,14 @@ pub(crate) struct QuorumArg {
     pub(crate) ignore_quorum: bool,
 }
 
+/// The override of the refusal to lift restrictions in a change of networks.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestrictionsArg {
+    /// Let services change networks even if they lose the isolation or the policies of the old ones
+    #[arg(long)]
+    pub(crate) lift_restrictions: bool,
+}
+
 /// Requires a manager in a cluster of a supported protocol level.
 pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
     require_supported_level(&manager_status(client, command).await?)

@@ -25,6 +25,8 @@ pub(crate) struct Scope {
     pub(crate) is_replay: bool,
     /// Whether healthy replicas may stop although others are missing or unhealthy.
     pub(crate) ignores_quorum: bool,
+    /// Whether services may lose the restrictions of their old networks.
+    pub(crate) lifts_restrictions: bool,
 }
 
 impl Scope {

@@ -18,6 +18,7 @@ mod contracts;
 mod holds;
 mod moves;
 mod networks;
+mod openings;
 mod rolling;
 mod sizes;
 mod switchover;

@@ -69,6 +69,8 @@ pub struct UpOptions {
     pub start_empty: BTreeSet<String>,
     /// Whether healthy replicas with data may stop although others are missing or unhealthy.
     pub ignore_quorum: bool,
+    /// Whether services may lose the restrictions of their old networks.
+    pub lift_restrictions: bool,
     /// Whether to stop after the plan.
     pub dry_run: bool,
     /// The live stack to compare with, if the run stops after it has delivered the images.

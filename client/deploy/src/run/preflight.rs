@@ -12,7 +12,8 @@ use crate::output::{all, combine, wrap};
 use crate::plan::mounts;
 use crate::release::check_credentials;
 
-/// Refuses a plan that loses data or a quorum, exceeds a limit, or needs what a host lacks.
+/// Refuses a plan that loses data, a quorum or a restriction, exceeds a limit, or needs what a host
+/// lacks.
 pub(super) async fn check(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
@@ -26,6 +27,9 @@ pub(super) async fn check(
             limits::check_placement(planned)?;
             limits::check_tasks(&prepared.project.services[&planned.key], planned)?;
             definitions.check_interim_sizes(planned).await?;
+        }
+        if !scope.lifts_restrictions {
+            Box::pin(definitions.check_openings(prepared, input)).await?;
         }
     }
     if input.replay.is_some() {

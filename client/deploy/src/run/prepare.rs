@@ -116,6 +116,7 @@ impl Prepared {
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
         };
         scope.ignores_quorum = options.ignore_quorum;
+        scope.lifts_restrictions = options.lift_restrictions;
         if let Some(group) = &group {
             scope.services.retain(|key| group.keys.contains(key));
         }

@@ -121,7 +121,7 @@ impl Agent for World {
                 let service = format!("shop_{}", retained.definition.name);
                 parse(json!({"network": "", "from": "", "to": "", "ports": [], "retained_from": service}))
             });
-            Ok(rows.collect())
+            Ok(rows.chain(state.policies.iter().cloned()).collect())
         })
         .await
     }

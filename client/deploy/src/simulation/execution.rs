@@ -201,6 +201,7 @@ async fn execute(
         services: state.selected.clone(),
         start_empty: state.start_empty.clone(),
         ignore_quorum,
+        lift_restrictions: state.lifts_restrictions,
         dry_run: state.is_dry_run,
         save: matches!(command, Command::Save | Command::Switch),
         rerun: matches!(command, Command::Rerun(_)),

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::types::{
-    DataMoves, Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest, TaskState,
+    DataMoves, Deployment, Failover, NetworkRequest, Policy, RunHistory, ServiceRequest, TaskState,
 };
 use tokio::time::Instant;
 
@@ -109,6 +109,10 @@ pub(super) struct State {
     pub(super) start_empty: BTreeSet<String>,
     /// Whether commands have `--ignore-quorum`.
     pub(super) ignores_quorum: bool,
+    /// Whether commands have `--lift-restrictions`.
+    pub(super) lifts_restrictions: bool,
+    /// The policies that commands have created. The model lists them, but does not enforce them.
+    pub(super) policies: Vec<Policy>,
     /// Whether deployments have `--dry-run`.
     pub(super) is_dry_run: bool,
     /// The nodes whose hosts are down. Their backends are not listed.
@@ -151,6 +155,8 @@ impl State {
             selected: BTreeSet::new(),
             start_empty: BTreeSet::new(),
             ignores_quorum: false,
+            lifts_restrictions: false,
+            policies: Vec::new(),
             is_dry_run: false,
             down: BTreeSet::new(),
             down_liveness: "down",

@@ -13,7 +13,9 @@ use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request};
 use crate::agent_level::require_supported_level;
-use crate::services::hosts::{QuorumArg, SshArgs, StartEmptyArg, printer, require_manager};
+use crate::services::hosts::{
+    QuorumArg, RestrictionsArg, SshArgs, StartEmptyArg, printer, require_manager,
+};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -48,6 +50,8 @@ pub(crate) struct ProjectArgs {
     /// Take over a stack from `overlayd stack deploy` to `overlayd up`, or the other way
     #[arg(long)]
     switch_dialect: bool,
+    #[command(flatten)]
+    restrictions: RestrictionsArg,
     #[command(flatten)]
     secrets: SecretsArg,
 }
@@ -153,7 +157,7 @@ pub(crate) async fn deploy_files(
 async fn read_and_deploy(
     client: &Client,
     mut files: FileArgs,
-    ProjectArgs { ports_later, switch_dialect, secrets }: ProjectArgs,
+    ProjectArgs { ports_later, switch_dialect, restrictions, secrets }: ProjectArgs,
     prune: bool,
     options: UpOptions,
     io: &mut Io<'_>,
@@ -176,9 +180,9 @@ async fn read_and_deploy(
             planned = ApplyAnswer::default();
         }
         io.explain(&discovery::notices(client, &input.stack).await?)?;
-        execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io)
-            .await
-            .map(|_| 0)
+        let lift_restrictions = restrictions.lift_restrictions;
+        let options = UpOptions { switch_dialect, lift_restrictions, ..options };
+        execute(client, &input, &planned, &options, io).await.map(|_| 0)
     })
     .await
 }

@@ -13,7 +13,7 @@ use deploy::{Deployed, Operation, Output, UpOptions};
 use super::flags::RunArgs;
 use super::lifecycle::project_name;
 use crate::services::apply::containers;
-use crate::services::hosts::{printer, require_manager};
+use crate::services::hosts::{RestrictionsArg, printer, require_manager};
 use crate::services::lookup::resolve_service;
 use crate::terminal::output::Io;
 
@@ -27,6 +27,8 @@ pub(super) struct RollbackArgs {
     /// last finished one after a run that did not finish]
     #[arg(long, value_name = "N")]
     to: Option<u32>,
+    #[command(flatten)]
+    restrictions: RestrictionsArg,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -57,7 +59,8 @@ pub(super) async fn rollback(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let project = project_name(&args.stack)?;
-    let options = args.run.into_options(client, io)?;
+    let mut options = args.run.into_options(client, io)?;
+    options.lift_restrictions = args.restrictions.lift_restrictions;
     require_manager(client, "stack rollback").await?;
     replay(client, &project, Operation::Rollback(args.to), &options, io).await.map(|_| 0)
 }

@@ -163,7 +163,7 @@ pub(in crate::run) fn clients_of(version: &ServiceRequest, other: &ServiceReques
     }
 }
 
-fn is_physical(network: &NetworkRequest) -> bool {
+pub(super) fn is_physical(network: &NetworkRequest) -> bool {
     network.parent.is_some() || !network.parents.is_empty()
 }
 

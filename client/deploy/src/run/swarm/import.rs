@@ -16,7 +16,7 @@ use super::live::Swarm;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::host::swarm::Activity;
-use crate::output::{Output, all, combine, wrap};
+use crate::output::{Output, all, combine, quote, wrap};
 use crate::release::objects::StoredObject;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
@@ -162,7 +162,7 @@ impl Import<'_> {
                 (None, Err(reason)) => {
                     self.warn(&format!("cannot read {kind} {name}: {reason}"));
                     if !users.is_empty() {
-                        let name = steps::quote(name);
+                        let name = quote(name);
                         remainder.commands.push(format!("overlayd {kind} create {name} FILE"));
                     }
                 }

@@ -68,7 +68,8 @@ fn every_change_of_restrictions_is_deployed_and_rolled_back() {
     let mut report = String::new();
     with_paused_clock(async {
         for old in 0..variants.len() {
-            let start = up(&State::new(), variant(old, "one")).await.state;
+            let mut start = up(&State::new(), variant(old, "one")).await.state;
+            start.lifts_restrictions = true;
             // With this rotation, the sample has each variant as a successor too.
             let others = (1..variants.len()).map(|offset| (old + offset) % variants.len());
             for new in sample(others, 2) {

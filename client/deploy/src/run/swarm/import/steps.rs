@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::text::some_of;
 use types::swarm_api::STACK_NAMESPACE;
 
+use crate::output::quote;
 use crate::run::swarm::live::Swarm;
 use crate::run::swarm_objects::ServiceSpec;
 
@@ -165,15 +166,6 @@ fn merge<'a>(groups: &mut Vec<Group<'a>>, mut new: Group<'a>) {
         new.networks.extend(old.networks);
     }
     groups.push(new);
-}
-
-/// Quotes a name for the shell, if it needs that. A stack's name is a label, and can be any text.
-pub(super) fn quote(name: &str) -> String {
-    if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-        name.to_owned()
-    } else {
-        format!("'{}'", name.replace('\'', r"'\''"))
-    }
 }
 
 #[cfg(test)]

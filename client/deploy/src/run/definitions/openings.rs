@@ -1,0 +1,266 @@
+//! Refuses a change of networks that would lift a service's restrictions.
+//!
+//! Policies, `isolated` and a network's `allow_to` stay with their network. Both versions of a
+//! service are therefore compared under the networks' settings after the run, so that a restriction
+//! which the files lift in place does not count.
+
+mod remedy;
+
+use api::error::Failure;
+use api::text::some_of;
+use api::types::{NetworkRequest, Policy, PortRequest, Published, ServiceRequest};
+use types::spec::Party;
+
+use self::remedy::Remedy;
+use super::Definitions;
+use super::access::is_physical;
+use super::networks::{NetworkChanges, Networks};
+use crate::model::{Container, Service, network_names};
+use crate::run::input::Input;
+use crate::run::prepared::Prepared;
+
+/// The three kinds of restriction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Clients,
+    Destinations,
+    Sources,
+}
+
+impl Kind {
+    fn for_policy(policy: &Policy) -> Self {
+        match (&policy.allow_to, &policy.sources) {
+            (Some(_), _) => Self::Destinations,
+            (None, Some(_)) => Self::Sources,
+            (None, None) => Self::Clients,
+        }
+    }
+}
+
+/// The party that a policy restricts.
+fn target(policy: &Policy) -> &str {
+    if policy.allow_to.is_some() { &policy.from } else { &policy.to }
+}
+
+/// A restriction that a service would lose.
+struct Opening<'a> {
+    kind: Kind,
+    /// The network on which the restriction would have to be repeated.
+    network: &'a NetworkRequest,
+    /// The old networks that have the restriction as a setting.
+    settings: Vec<&'a NetworkRequest>,
+    /// The policies that have it.
+    policies: Vec<&'a Policy>,
+}
+
+/// A service whose networks change.
+struct Move<'a> {
+    service: &'a Service,
+    containers: Vec<&'a Container>,
+    old: &'a ServiceRequest,
+    new: &'a ServiceRequest,
+    networks: &'a Networks,
+    /// The policies that commands have created.
+    policies: &'a [Policy],
+}
+
+impl Definitions<'_> {
+    /// Fails if a planned service would be less restricted on its new networks.
+    pub(in crate::run) async fn check_openings(
+        &self,
+        prepared: &Prepared,
+        input: &Input,
+    ) -> Result<(), Failure> {
+        let planned = prepared.plan.waves.iter().flatten();
+        let mut moving =
+            Vec::from_iter(planned.filter_map(|plan| Some((&plan.key, self.transition(plan)?))));
+        moving.retain(|(_, versions)| network_names(versions.old) != network_names(versions.new));
+        if moving.is_empty() {
+            return Ok(());
+        }
+        let changes = NetworkChanges::read(self.cluster, self.request).await?;
+        let mut policies = self.cluster.retry(|| self.cluster.agent.policies()).await?;
+        policies.retain(|policy| policy.set_by.is_none() && policy.retained_from.is_none());
+
+        let mut failure =
+            Failure::new("the change of networks would lift restrictions, so nothing was changed");
+        let mut remedy = Remedy::new(input, &changes.created);
+        for (key, versions) in moving {
+            let containers = prepared.world.all_containers();
+            let moved = Move {
+                service: &prepared.project.services[key],
+                containers: containers
+                    .filter(|own| own.service.eq_ignore_ascii_case(key))
+                    .collect(),
+                old: versions.old,
+                new: versions.new,
+                networks: &changes.after,
+                policies: &policies,
+            };
+            for opening in moved.openings() {
+                failure = failure.because_of(opening.describe(key));
+                remedy.add(&moved, &opening);
+            }
+        }
+        if failure.causes.is_empty() { Ok(()) } else { Err(failure.hint(remedy.text())) }
+    }
+}
+
+impl<'a> Move<'a> {
+    fn openings(&self) -> Vec<Opening<'a>> {
+        let mut openings = self.lost_isolations();
+        openings.extend(self.lost_destinations());
+        openings.extend(self.lost_sources());
+        openings
+    }
+
+    /// Isolation applies per network, so each network that the service joins needs its own.
+    fn lost_isolations(&self) -> Vec<Opening<'a>> {
+        let old = self.attached(self.old);
+        let settings = Vec::from_iter(old.iter().copied().filter(|network| network.isolated));
+        let policies = self.policies_on(&old, Kind::Clients);
+        let stays_closed = |network: &'a NetworkRequest| {
+            let kept = self.policies_on(&[network], Kind::Clients);
+            network.isolated
+                || self.new.allow_from.is_some() && !is_physical(network)
+                || kept.iter().any(|policy| self.is_whole_target(policy))
+                || settings.is_empty() && policies.iter().all(|lost| self.repeats(&kept, lost))
+        };
+        let mut openings = Vec::new();
+        for network in self.attached(self.new) {
+            let is_joined = old.iter().all(|known| known.name != network.name);
+            if is_joined && !stays_closed(network) {
+                let (settings, policies) = (settings.clone(), policies.clone());
+                openings.push(Opening { kind: Kind::Clients, network, settings, policies });
+            }
+        }
+        openings
+    }
+
+    /// An outbound list on any network restricts the whole container.
+    fn lost_destinations(&self) -> Option<Opening<'a>> {
+        let [old, new] = [self.old, self.new].map(|version| self.attached(version));
+        let kept = self.policies_on(&new, Kind::Destinations);
+        if self.new.allow_to.is_some()
+            || new.iter().any(|network| network.allow_to.is_some())
+            || kept.iter().any(|policy| self.is_whole_target(policy))
+        {
+            return None;
+        }
+        let mut policies = self.policies_on(&old, Kind::Destinations);
+        policies.retain(|lost| !self.repeats(&kept, lost));
+        let settings = old.into_iter().filter(|network| network.allow_to.is_some()).collect();
+        self.opening(Kind::Destinations, settings, policies)
+    }
+
+    /// A source list on any network restricts the ports that it names.
+    fn lost_sources(&self) -> Option<Opening<'a>> {
+        let kept = self.policies_on(&self.attached(self.new), Kind::Sources);
+        let loses_list = |port: &PortRequest, lost: &Policy| {
+            let has_own = port.sources.is_some() || self.new.sources.is_some();
+            covers(lost, port) && !has_own && !kept.iter().any(|policy| covers(policy, port))
+        };
+        let mut policies = self.policies_on(&self.attached(self.old), Kind::Sources);
+        policies.retain(|lost| self.new.ports.iter().any(|port| loses_list(port, lost)));
+        self.opening(Kind::Sources, Vec::new(), policies)
+    }
+
+    /// The loss of a list that any overlay network of the new version can have.
+    fn opening(
+        &self,
+        kind: Kind,
+        settings: Vec<&'a NetworkRequest>,
+        policies: Vec<&'a Policy>,
+    ) -> Option<Opening<'a>> {
+        let network = self.attached(self.new).into_iter().min_by_key(|own| is_physical(own))?;
+        let is_lost = !settings.is_empty() || !policies.is_empty();
+        is_lost.then_some(Opening { kind, network, settings, policies })
+    }
+
+    fn attached(&self, version: &ServiceRequest) -> Vec<&'a NetworkRequest> {
+        network_names(version).iter().filter_map(|name| self.networks.get(name)).collect()
+    }
+
+    /// The policies of these networks that restrict any container of the service.
+    fn policies_on(&self, networks: &[&NetworkRequest], kind: Kind) -> Vec<&'a Policy> {
+        let applies = |policy: &&Policy| {
+            Kind::for_policy(policy) == kind
+                && networks.iter().any(|network| network.name.eq_ignore_ascii_case(&policy.network))
+                && (self.is_whole_target(policy) || self.has_target(policy))
+        };
+        self.policies.iter().filter(applies).collect()
+    }
+
+    /// Whether one of the `kept` policies restricts the containers that `lost` does.
+    fn repeats(&self, kept: &[&Policy], lost: &Policy) -> bool {
+        kept.iter().any(|policy| self.is_whole_target(policy) || target(policy) == target(lost))
+    }
+
+    /// Whether a policy restricts every container of the service on its network.
+    fn is_whole_target(&self, policy: &Policy) -> bool {
+        match target(policy).parse() {
+            Ok(Party::Everyone) => true,
+            Ok(Party::Named(name)) => {
+                let attachments = self.old.networks.iter().chain(&self.new.networks);
+                let attachments = attachments
+                    .filter(|(network, _)| network.eq_ignore_ascii_case(&policy.network));
+                let aliases = attachments.flat_map(|(_, attachment)| &attachment.aliases);
+                let mut names = aliases.chain([&self.new.name]).chain(&self.service.record);
+                names.any(|own| own.eq_ignore_ascii_case(&name))
+            }
+            Ok(Party::Labelled(key, value)) => self.service.settings().label(&key) == Some(&value),
+            Err(_) => false,
+        }
+    }
+
+    /// Whether a policy names one of the service's present containers.
+    fn has_target(&self, policy: &Policy) -> bool {
+        let Ok(party) = target(policy).parse() else { return false };
+        self.containers.iter().any(|container| matches(container, &party))
+    }
+}
+
+fn matches(container: &Container, party: &Party) -> bool {
+    match party {
+        Party::Everyone => true,
+        Party::Labelled(key, value) => container.label(key) == Some(value),
+        Party::Named(name) => {
+            let endpoints = container.snapshot.network_settings.networks.values().flatten();
+            let aliases = endpoints.flat_map(|endpoint| &endpoint.aliases);
+            let replica = container.replica();
+            let own = [&container.name, &container.snapshot.config.hostname, &replica];
+            aliases.chain(own).any(|own| own.eq_ignore_ascii_case(name))
+        }
+    }
+}
+
+/// Whether a source policy may apply to a port. The number of a dynamic one is not known here.
+fn covers(policy: &Policy, port: &PortRequest) -> bool {
+    let Published::Fixed(first) = port.published else { return true };
+    let last = first.saturating_add(port.count.saturating_sub(1));
+    let mut ranges = policy.ports.iter().filter(|range| range.protocol == port.protocol);
+    policy.ports.is_empty() || ranges.any(|range| range.first <= last && first <= range.last)
+}
+
+impl Opening<'_> {
+    fn describe(&self, key: &str) -> String {
+        let of_settings = self.settings.iter().map(|network| &network.name);
+        let mut old =
+            Vec::from_iter(of_settings.chain(self.policies.iter().map(|policy| &policy.network)));
+        old.sort();
+        old.dedup();
+        let old = some_of(&old);
+        match self.kind {
+            Kind::Clients => format!(
+                "{key} is isolated on {old}, but would be open to every client on {}",
+                self.network.name
+            ),
+            Kind::Destinations => {
+                format!("{key} would lose the outbound list that it has on {old}")
+            }
+            Kind::Sources => {
+                format!("the ports of {key} would lose the source list that they have on {old}")
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The YAML and the commands that repeat a service's restrictions on its new networks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::text::comma_separated;
+use api::types::Policy;
+use serde_json::Value;
+
+use super::{Kind, Move, Opening, is_physical, target};
+use crate::output::quote;
+use crate::run::input::Input;
+
+/// The hint of a refusal. The files get keys where they can, and otherwise the networks get policies.
+pub(super) struct Remedy<'a> {
+    input: &'a Input,
+    /// The networks that do not exist yet, so that no command can restrict them.
+    created: &'a BTreeSet<String>,
+    /// The entries of each list, by service and key.
+    lists: BTreeMap<String, BTreeMap<&'static str, BTreeSet<String>>>,
+    /// The keys of the networks to isolate.
+    isolated: BTreeSet<&'a str>,
+    /// The policies come before the isolations, so that no step denies an allowed connection.
+    policies: BTreeSet<String>,
+    isolations: BTreeSet<String>,
+    /// What the keys restrict in addition to the policies that they replace.
+    caveats: BTreeSet<String>,
+}
+
+impl<'a> Remedy<'a> {
+    pub(super) fn new(input: &'a Input, created: &'a BTreeSet<String>) -> Self {
+        Self {
+            input,
+            created,
+            lists: BTreeMap::new(),
+            isolated: BTreeSet::new(),
+            policies: BTreeSet::new(),
+            isolations: BTreeSet::new(),
+            caveats: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
+        let name = &opening.network.name;
+        if is_physical(opening.network) {
+            self.caveats.insert(format!("physical network {name} cannot have restrictions"));
+            return;
+        }
+        let mut networks = self.input.stack.networks.iter();
+        let own = networks.find(|(_, own)| !own.external && own.request.name == *name);
+        let is_editable = own.is_some() || opening.kind != Kind::Clients;
+        if is_editable && self.input.replay.is_none() {
+            self.add_keys(moved, opening);
+            if opening.kind == Kind::Clients && !opening.settings.is_empty() {
+                self.isolated.extend(own.map(|(key, _)| key.as_str()));
+            }
+        } else if self.created.contains(name) {
+            let caveat = format!(
+                "the release would create {name} again, without policies; to keep them, deploy files instead"
+            );
+            self.caveats.insert(caveat);
+        } else {
+            self.add_commands(moved, opening);
+        }
+    }
+
+    fn add_keys(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
+        let service = &moved.service.key;
+        let policies = opening.policies.iter();
+        let (key, entries): (_, Vec<_>) = match opening.kind {
+            Kind::Clients if opening.policies.is_empty() => return,
+            Kind::Clients => {
+                ("allow_from", policies.map(|policy| with_ports(&policy.from, policy)).collect())
+            }
+            Kind::Destinations => {
+                let shared = opening.settings.iter().flat_map(|old| old.allow_to.iter().flatten());
+                let own = policies.flat_map(|policy| policy.allow_to.iter().flatten());
+                ("allow_to", own.chain(shared).cloned().collect())
+            }
+            Kind::Sources => {
+                let own = policies.flat_map(|policy| policy.sources.iter().flatten());
+                ("sources", own.cloned().collect())
+            }
+        };
+        self.lists.entry(service.clone()).or_default().entry(key).or_default().extend(entries);
+        let is_closed = |name: &String| {
+            opening.settings.iter().any(|old| old.name.eq_ignore_ascii_case(name))
+                || opening.policies.iter().any(|old| old.network.eq_ignore_ascii_case(name))
+        };
+        if opening.kind == Kind::Clients && !moved.old.networks.keys().all(is_closed) {
+            let caveat = format!(
+                "`allow_from` applies on all networks, so add the other clients of {service}"
+            );
+            self.caveats.insert(caveat);
+        }
+        if opening.kind == Kind::Sources && opening.policies.iter().any(|old| !old.ports.is_empty())
+        {
+            let caveat = format!(
+                "`sources` applies to all ports of {service}, unless you set it on one port"
+            );
+            self.caveats.insert(caveat);
+        }
+    }
+
+    fn add_commands(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
+        let network = quote(&opening.network.name);
+        let mut add = |verb: &str, party: &str, list: Vec<&String>| {
+            let mut command =
+                format!("overlayd policy {verb} --network {network} {}", quote(party));
+            if list.is_empty() {
+                command += " --none";
+            }
+            for entry in list {
+                command += &format!(" {}", quote(entry));
+            }
+            self.policies.insert(command);
+        };
+        for policy in &opening.policies {
+            let server = with_ports(&policy.to, policy);
+            match opening.kind {
+                Kind::Clients => add("allow", &policy.from, vec![&server]),
+                Kind::Destinations => {
+                    add("allow-to", target(policy), policy.allow_to.iter().flatten().collect());
+                }
+                Kind::Sources => add("sources", &server, policy.sources.iter().flatten().collect()),
+            }
+        }
+        for old in &opening.settings {
+            if opening.kind == Kind::Clients {
+                self.isolations.insert(format!("overlayd policy isolate {network}"));
+            } else {
+                add("allow-to", &moved.new.name, old.allow_to.iter().flatten().collect());
+            }
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut lines = Vec::new();
+        if !self.lists.is_empty() || !self.isolated.is_empty() {
+            lines.push("add this to the files:".to_owned());
+            lines.extend(self.yaml());
+        }
+        if !self.policies.is_empty() || !self.isolations.is_empty() {
+            lines.push("first run:".to_owned());
+            let commands = self.policies.iter().chain(&self.isolations);
+            lines.extend(commands.map(|command| format!("  {command}")));
+        }
+        lines.extend(self.caveats.iter().cloned());
+        lines.push("or, if the opening is intended, add `--lift-restrictions`".to_owned());
+        lines.join("\n")
+    }
+
+    fn yaml(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if !self.lists.is_empty() {
+            lines.push("  services:".to_owned());
+        }
+        for (service, lists) in &self.lists {
+            lines.push(format!("    {service}:"));
+            lines.push("      x-overlayd:".to_owned());
+            for (key, entries) in lists {
+                // A single `$` would start a variable.
+                let quoted = entries.iter().map(|entry| Value::from(entry.replace('$', "$$")));
+                lines.push(format!("        {key}: [{}]", comma_separated(quoted)));
+            }
+        }
+        if !self.isolated.is_empty() {
+            lines.push("  networks:".to_owned());
+        }
+        for network in &self.isolated {
+            lines.push(format!("    {network}:"));
+            lines.push("      x-overlayd:".to_owned());
+            lines.push("        isolated: true".to_owned());
+        }
+        lines
+    }
+}
+
+/// `PARTY:PORT,…` with the ports of a policy, or `PARTY` if it has none.
+fn with_ports(party: &str, policy: &Policy) -> String {
+    if policy.ports.is_empty() {
+        return party.to_owned();
+    }
+    let ports = Vec::from_iter(policy.ports.iter().map(ToString::to_string));
+    format!("{party}:{}", ports.join(","))
+}

@@ -1,0 +1,130 @@
+//! Changes of networks that would lift a restriction of the old ones.
+
+use std::rc::Rc;
+
+use api::types::{Exposed, Policy, Protocol};
+use serde_json::{Value, json};
+
+use super::execution::{fails, succeeds};
+use super::outcome::Command;
+use super::project::File;
+use super::stacks::{on_networks, web, with};
+use super::state::State;
+use super::with_paused_clock;
+
+fn on(networks: &[&str]) -> Value {
+    on_networks(web("one"), networks)
+}
+
+fn isolating(mut file: Value, network: &str) -> Value {
+    file["networks"][network]["x-overlayd"] = json!({"isolated": true});
+    file
+}
+
+/// A policy on the network `a`, with these further fields.
+fn policy(from: &str, to: &str, fields: Value) -> Policy {
+    let mut row = json!({"id": "1", "network": "shop_a", "from": from, "to": to, "ports": []});
+    for (key, value) in fields.as_object().into_iter().flatten() {
+        row[key] = value.clone();
+    }
+    serde_json::from_value(row).expect("the API's form")
+}
+
+fn allow(from: &str, to: &str) -> Policy {
+    let port = Exposed { first: 80, last: 80, protocol: Protocol::Tcp };
+    Policy { ports: [port].into(), ..policy(from, to, json!({})) }
+}
+
+async fn deployed(file: Value, policies: Vec<Policy>) -> State {
+    let mut state = succeeds(&State::new(), Command::Save, &File::new(file)).await.state;
+    state.policies = policies;
+    state
+}
+
+/// Requires a refusal with these `phrases` that changes nothing, and that the flag overrides.
+async fn assert_refused(state: &State, command: Command, file: &Rc<File>, phrases: &[&str]) {
+    let phrases = [phrases, &["would lift restrictions", "--lift-restrictions"]].concat();
+    let refused = fails(state, command, file, &phrases).await;
+    assert_eq!(refused.state.starts(), state.starts());
+    assert_eq!(refused.state.records(), state.records());
+    let mut intended = state.clone();
+    intended.lifts_restrictions = true;
+    succeeds(&intended, command, file).await;
+}
+
+#[test]
+fn a_service_joins_a_network_only_with_the_restrictions_of_its_policies() {
+    with_paused_clock(async {
+        for target in ["web", "shop_web", "*", "shop-web-1"] {
+            let state = deployed(on(&["a"]), vec![allow("proxy", target)]).await;
+            for networks in [&["b"][..], &["a", "b"]] {
+                let phrases = ["open to every client on shop_b", r#"allow_from: ["proxy:80/tcp"]"#];
+                assert_refused(&state, Command::Up, &File::new(on(networks)), &phrases).await;
+                let lists = json!({"allow_from": ["proxy:80/tcp"]});
+                succeeds(&state, Command::Up, &File::new(with(on(networks), "x-overlayd", lists)))
+                    .await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_policy_for_another_service_does_not_count() {
+    with_paused_clock(async {
+        let state = deployed(on(&["a"]), vec![allow("web", "db")]).await;
+        succeeds(&state, Command::Up, &File::new(on(&["b"]))).await;
+    });
+}
+
+#[test]
+fn a_network_beside_an_isolated_one_must_be_isolated_too() {
+    with_paused_clock(async {
+        let mut state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        let added = isolating(on(&["a", "b"]), "a");
+        let yaml = "  networks:\n    b:\n      x-overlayd:\n        isolated: true";
+        assert_refused(&state, Command::Up, &File::new(added.clone()), &[yaml]).await;
+        succeeds(&state, Command::Up, &File::new(isolating(added.clone(), "b"))).await;
+        // This file lifts the isolation of `a` itself.
+        succeeds(&state, Command::Up, &File::new(on(&["a", "b"]))).await;
+        state.is_dry_run = true;
+        assert_refused(&state, Command::Up, &File::new(added), &[yaml]).await;
+    });
+}
+
+#[test]
+fn a_service_leaves_a_network_only_with_the_lists_of_its_policies() {
+    let outbound = policy("web", "outside", json!({"allow_to": ["192.0.2.1"]}));
+    let inbound = policy("outside", "web", json!({"sources": ["192.0.2.1"]}));
+    with_paused_clock(async {
+        for (policy, key) in [(outbound, "allow_to"), (inbound, "sources")] {
+            let state = deployed(on(&["a"]), vec![policy]).await;
+            let state = succeeds(&state, Command::Up, &File::new(on(&["a", "b"]))).await.state;
+            let yaml = format!(r#"{key}: ["192.0.2.1"]"#);
+            assert_refused(&state, Command::Up, &File::new(on(&["b"])), &[&yaml]).await;
+            let listed = with(on(&["b"]), "x-overlayd", json!({key: ["192.0.2.1"]}));
+            succeeds(&state, Command::Up, &File::new(listed)).await;
+        }
+    });
+}
+
+#[test]
+fn a_rollback_to_an_open_network_names_the_commands_that_close_it() {
+    with_paused_clock(async {
+        let first = File::new(on(&["b"]));
+        let state = deployed(on(&["b"]), Vec::new()).await;
+        let old_network = state.records().networks["shop_b"].clone();
+        let mut state = succeeds(&state, Command::Save, &File::new(on(&["a"]))).await.state;
+        state.policies.push(allow("proxy", "web"));
+        let rollback = Command::Rollback(None);
+        assert_refused(&state, rollback, &first, &["would create shop_b again"]).await;
+
+        state.write(|records| _ = records.networks.insert("shop_b".into(), old_network));
+        let command = "overlayd policy allow --network shop_b proxy web:80/tcp";
+        assert_refused(&state, rollback, &first, &[command]).await;
+        // A policy for one replica leaves the others open.
+        state.policies.push(Policy { network: "shop_b".into(), ..allow("proxy", "shop-web-1") });
+        fails(&state, rollback, &first, &[command]).await;
+        state.policies.push(Policy { network: "shop_b".into(), ..allow("proxy", "web") });
+        succeeds(&state, rollback, &first).await;
+    });
+}
