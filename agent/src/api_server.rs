@@ -130,6 +130,9 @@ fn of_this_node(api: &mut Api) {
     api.on(routes::docker_daemon, |agent, (node,)| async move {
         docker_engine::identify_on(&*agent.joined()?, &node).await
     });
+    api.on(routes::reserve_addresses, |agent, (node, request)| async move {
+        endpoints::replica_addresses::reserve_on(&agent, &node, request).await
+    });
     api.on(routes::wait, |agent, (request,)| async move { status::wait(&agent, &request).await });
     api.lines(routes::events, events);
     api.on(routes::event_history, |agent, (query,)| async move {

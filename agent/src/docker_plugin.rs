@@ -30,6 +30,7 @@ mod names;
 mod networks;
 mod ready;
 mod repair;
+mod replica_addresses;
 mod restart;
 mod sandbox;
 mod several_networks;

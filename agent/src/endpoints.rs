@@ -23,6 +23,7 @@ pub(crate) mod name_conflicts;
 mod name_holders;
 mod ready;
 pub(crate) mod records;
+pub(crate) mod replica_addresses;
 pub(crate) mod resources;
 pub(crate) mod validate;
 mod verdicts;

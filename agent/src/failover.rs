@@ -11,6 +11,7 @@ mod exits;
 mod listing;
 mod processes;
 mod recreation;
+mod reservations;
 mod shutdowns;
 
 use std::collections::BTreeSet;
@@ -45,9 +46,10 @@ pub(crate) async fn run(
     let listings = watch::Sender::new(None);
     let (settled, saved) = watch::channel(BTreeSet::new());
     let recreating = Box::pin(recreation::run(&agent, &joined, listings.subscribe(), settled));
+    let releasing = reservations::run(&joined, listings.subscribe());
     let controlling = control(agent.clone(), joined.clone(), has_addresses, exits, listings, saved);
     let emptying = shared_directory::keep_trash_empty(&joined.host.shared_directory);
-    tokio::try_join!(following, recreating, controlling, emptying).map(drop)
+    tokio::try_join!(following, recreating, releasing, controlling, emptying).map(drop)
 }
 
 async fn control(

@@ -23,6 +23,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::diagnostics::status::{peers, reachability, settle};
 use crate::diagnostics::{connectivity, why};
+use crate::endpoints::replica_addresses;
 use crate::networks::{self, policies};
 use crate::services::traffic;
 use crate::state::Agent;
@@ -115,6 +116,7 @@ async fn answer(
         settle::CATCH_UP, scope => settle::catch_up(&*agent()?, joined, from, scope).await;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         docker_engine::IDENTIFY, () => docker_engine::identify(joined).await?;
+        replica_addresses::RESERVE, request => replica_addresses::reserve(&*agent()?, of_manager("reserve addresses on another node")?, &request).await?;
         services::retained::IN_USE, ids => services::retained::in_use_here(of_manager("remove retained restrictions")?, ids).await;
         services::DRAIN, (endpoint, draining) => services::drain_container_for(joined, endpoint, draining, from).await?;
     }

@@ -5,6 +5,7 @@ pub(crate) mod last_addresses;
 pub(crate) mod local;
 pub(crate) mod pending_changes;
 pub(crate) mod project_lock;
+pub(crate) mod replica_addresses;
 mod reserve;
 pub(crate) mod shared_directory;
 pub(crate) mod space;

@@ -37,6 +37,11 @@ pub struct Addresses {
 }
 
 impl Addresses {
+    /// The IPv4 address, or else the IPv6 address.
+    pub fn first(&self) -> Option<IpAddr> {
+        self.ipv4.map(IpAddr::from).or(self.ipv6.map(IpAddr::from))
+    }
+
     /// Frees the addresses immediately. Call this only if no record uses them. If that is
     /// uncertain, drop them instead, which quarantines them.
     pub fn release(self) {
@@ -103,6 +108,7 @@ impl Allocator {
     /// A wanted address is not available, the network is full, or the owners of free addresses are
     /// unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
+        self.replicas.check(&self.state(), claim)?;
         let all = |_: &Space| true;
         self.take_for_endpoint(|state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, all, now_ms)
@@ -110,7 +116,8 @@ impl Allocator {
         .await
     }
 
-    /// Allocates an address in one IP family. Requests ranges from other owners if necessary.
+    /// Allocates an address in one IP family, as Docker requests it. Requests ranges from other
+    /// owners if necessary. The wanted address may be that of a replica.
     ///
     /// # Errors
     /// As [`take_addresses`](Self::take_addresses).

@@ -12,12 +12,15 @@ mod pending;
 mod propose;
 mod quarantine;
 mod reclaim;
+mod replicas;
 mod request;
 mod reservations;
 mod status;
 mod transfer;
 mod vips;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,6 +41,7 @@ pub use propose::proposed;
 
 use answer::WaitingRequest;
 use reclaim::ReclaimProgress;
+use replicas::ReplicaAddresses;
 use reservations::Reservations;
 use transfer::Sharing;
 
@@ -50,6 +54,8 @@ pub struct Allocator {
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held
     /// during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
+    /// Shared with `reservations`.
+    replicas: ReplicaAddresses,
     /// The requests of other nodes that wait for the lock on `reservations`.
     waiting: parking_lot::Mutex<Vec<WaitingRequest>>,
 }
@@ -57,9 +63,22 @@ pub struct Allocator {
 impl Allocator {
     /// The allocator of the node with this key.
     pub fn new(gossip: impl Environment + 'static, key: NodeKey) -> Self {
-        let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
-        let started = gossip.now();
-        Self { gossip: Arc::new(gossip), key, started, reservations, waiting: Default::default() }
+        let reservations = Reservations::new(key.id());
+        Self {
+            started: gossip.now(),
+            gossip: Arc::new(gossip),
+            key,
+            replicas: reservations.replicas.clone(),
+            reservations: Arc::new(Mutex::new(reservations)),
+            waiting: Default::default(),
+        }
+    }
+
+    /// Sets the addresses that this node keeps for its replicas, each with the name of its service.
+    /// They are granted to no node, and only [`take_address`](Self::take_address) allocates one, on
+    /// a request for it.
+    pub fn set_replica_addresses(&self, services: BTreeMap<IpAddr, String>) {
+        self.replicas.set(services);
     }
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants

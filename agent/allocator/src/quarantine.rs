@@ -49,7 +49,8 @@ impl fmt::Display for Quarantine {
             let seconds = QUARANTINE_MS / 1000;
             write!(
                 f,
-                "; {count} being attached or in quarantine on {owner}, for up to {seconds} s"
+                "; {count} being attached or in quarantine on {owner}, for up to {seconds} s, \
+                 unless they are reserved for stopped replicas"
             )?;
         }
         Ok(())

@@ -195,10 +195,16 @@ impl Allocator {
         let Some(space) = Rings::new(&state).space(ring) else {
             return AddressError::UnknownNetwork;
         };
+        let mut holders = holders(&state, &space);
+        let used = space.used(&state, self.id());
+        let stopped = self.replicas.indices(&space).difference(&used).count();
+        if stopped > 0 {
+            holders += &format!("; {stopped} reserved for stopped replicas on this node");
+        }
         AddressError::Full {
             what: describe_ring(&state, &space),
             size: space.capacity(),
-            holders: holders(&state, &space),
+            holders,
             quarantine,
         }
     }

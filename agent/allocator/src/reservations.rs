@@ -13,12 +13,15 @@ use ipam::{AllocateError, History, Piece, Span};
 use parking_lot::Mutex;
 use types::Diff;
 
+use super::replicas::ReplicaAddresses;
+
 /// One node's reservations and quarantine. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
 pub(super) struct Reservations {
     node: NodeId,
     rings: BTreeMap<RingId, RingUsage>,
     held: ReservationMap,
+    pub(super) replicas: ReplicaAddresses,
     /// The endpoints at the last observation.
     endpoints: Endpoints,
     /// The VIPs that this node had assigned at the last observation, with their users.
@@ -74,6 +77,7 @@ impl Reservations {
             node,
             rings: BTreeMap::new(),
             held: ReservationMap::default(),
+            replicas: ReplicaAddresses::default(),
             endpoints: Endpoints::default(),
             vips: BTreeMap::new(),
         }
@@ -156,8 +160,8 @@ impl Reservations {
         free_list.pick(wish.index, wish.name, wish.start)
     }
 
-    /// Picks one index for each request, without reserving them. The addresses in `avoid` and the
-    /// static addresses of containers go only to requests that ask for them specifically.
+    /// Picks one index for each request, without reserving them. The addresses in `avoid`, and
+    /// those of replicas and static containers, go only to requests that ask for them specifically.
     ///
     /// # Errors
     /// The position of the first request that fails, and the reason.
@@ -190,6 +194,7 @@ impl Reservations {
             used.extend(wishes.iter().filter_map(|wish| wish.index));
             used.extend(avoid.iter().filter_map(|address| space.index(*address)));
             used.extend(space.static_addresses(state));
+            used.extend(self.replicas.indices(space));
             pick(&any, &used)?;
         }
         Ok(picked)
@@ -204,6 +209,7 @@ impl Reservations {
         now_ms: u64,
     ) -> Vec<(RingId, Piece)> {
         let mut used = self.used(state, space);
+        used.extend(self.replicas.indices(space));
         if want.is_none() {
             // Treat static addresses as used, because the requester could not allocate them
             // automatically.
@@ -390,6 +396,26 @@ mod tests {
         };
         assert_eq!(pick(Some("web")), Ok(3), "an endpoint of the same name");
         assert_eq!(pick(Some("service web")), Ok(2));
+    }
+
+    #[test]
+    fn address_of_a_stopped_replica_is_allocated_only_on_request_and_never_granted() {
+        let mut cluster = Cluster::new(1);
+        let ring = RingId::Addresses4(cluster.network(0, "app", "10.0.0.0/30,fd00::/64"));
+        let reservations = Reservations::new(cluster.node(0));
+        reservations.replicas.set([([10, 0, 0, 2].into(), "shop_db".into())].into());
+        let space = space(&cluster, ring);
+        let pick = |index| {
+            let wishes = [IndexRequest { index, ..IndexRequest::default() }];
+            reservations.pick_all(&cluster.state, &space, &wishes, &BTreeSet::new(), u64::MAX).ok()
+        };
+        assert_eq!(pick(None), None, "even as the last address");
+        assert_eq!(pick(Some(2)), Some(vec![2]));
+        for want in [None, Some(Span::one(2))] {
+            assert!(reservations.give(&cluster.state, &space, want, u64::MAX).is_empty());
+        }
+        reservations.replicas.set(BTreeMap::new());
+        assert_eq!(pick(None), Some(vec![2]));
     }
 
     #[test]

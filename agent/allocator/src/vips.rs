@@ -31,8 +31,11 @@ impl Allocator {
         for (name, (_, wanted)) in names.iter().zip(services) {
             claims.push(Claim { network, name: Some(name), wanted });
         }
-        // A batch that cannot fit would take every free range from the other nodes before it fails.
         let state = self.state();
+        for (position, claim) in claims.iter().enumerate() {
+            self.replicas.check(&state, claim).map_err(|error| (position, error))?;
+        }
+        // A batch that cannot fit would take every free range from the other nodes before it fails.
         if first_misfit(&state, network, &claims).is_some() {
             self.sync_with(&self.other_owners(&state, network)).await;
             if let Some(misfit) = first_misfit(&self.state(), network, &claims) {

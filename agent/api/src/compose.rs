@@ -66,6 +66,16 @@ pub const ORIGINAL: &str = "io.overlayd.original";
 /// The label with the short ID of the pruned container that an agent has created this one for. The
 /// IDs of its predecessors follow, separated by commas.
 pub const RECREATED_FROM: &str = "io.overlayd.recreated-from";
+/// The label with the name under which a replica's addresses are reserved on its host.
+pub const ADDRESS_HOLDER: &str = "io.overlayd.address-holder";
+/// The label with a replica's reserved addresses, separated by commas.
+pub const ADDRESSES: &str = "io.overlayd.addresses";
+
+/// The [`ADDRESSES`] of a container with these labels.
+pub fn reserved_addresses(labels: &BTreeMap<String, String>) -> impl Iterator<Item = IpAddr> {
+    let listed = labels.get(ADDRESSES).into_iter().flat_map(|list| list.split(','));
+    listed.filter_map(|address| address.parse().ok())
+}
 
 /// The name that `stack ps` gives a deployed container on `node`: `SERVICE.SLOT`, `SERVICE.standby`,
 /// or else `SERVICE.NODE`. `label` looks up the container's labels.

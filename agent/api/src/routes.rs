@@ -347,6 +347,13 @@ routes! {
     ///
     /// - `node`: The node's name or ID.
     docker_daemon: GET "/v1/nodes/{node}/docker" (node) => DockerDaemon;
+    /// Reserve the addresses that a replica keeps on a node.
+    ///
+    /// A repeated request gets the same addresses. The node releases them once it has no container
+    /// with them and expects none, but not within a minute of the request.
+    ///
+    /// - `node`: The node's name or ID.
+    reserve_addresses: POST "/v1/nodes/{node}/replica-addresses" (node), request: ReplicaAddressRequest => ReplicaAddresses, by call_without_deadline;
     /// Stream events as they happen.
     ///
     /// The stream has no history, and a slow reader loses the oldest events.

@@ -17,6 +17,7 @@ mod policies;
 mod ports;
 mod problems;
 mod reachability;
+mod replica_addresses;
 mod runs;
 mod services;
 mod states;
@@ -54,6 +55,7 @@ pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
 pub use problems::{ClusterProblems, Problem, SharedProblem};
 pub use reachability::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
+pub use replica_addresses::{ReplicaAddressRequest, ReplicaAddresses};
 pub use runs::RunHistory;
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,

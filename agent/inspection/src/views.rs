@@ -196,6 +196,10 @@ views! {
     struct Endpoint {
         #[serde(rename = "NetworkID")]
         network_id: Option<String>,
+        #[serde(rename = "IPAddress")]
+        ipv4_address: String,
+        #[serde(rename = "GlobalIPv6Address")]
+        ipv6_address: String,
         aliases: Vec<String>,
     }
 

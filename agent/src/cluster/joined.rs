@@ -29,6 +29,7 @@ use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::storage::pending_changes::PendingChanges;
+use crate::storage::replica_addresses::ReplicaAddressStore;
 use crate::storage::space;
 
 /// The underlay interface through which this host reaches its peers.
@@ -101,6 +102,7 @@ pub(crate) struct HostAccess {
     pub(crate) kernel: Kernel,
     pub(crate) events: Events,
     pub(crate) pending: PendingChanges,
+    pub(crate) replica_addresses: ReplicaAddressStore,
     /// The host-local state.
     pub(crate) local: watch::Receiver<Arc<PersistentState>>,
     pub(crate) unreachable: watch::Receiver<Arc<Unreachable>>,

@@ -101,7 +101,7 @@ async fn requester(
 }
 
 /// Docker's ID of a network, if exactly one Docker network maps to it.
-fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
+pub(super) fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
     let persisted = agent.local.state();
     let mut ids = persisted.docker_networks.iter().filter(|(_, id)| **id == network);
     ids.next().filter(|_| ids.next().is_none()).map(|(docker_id, _)| docker_id.clone())
@@ -116,6 +116,6 @@ pub(super) async fn client(docker: &DockerState) -> Option<Docker> {
 }
 
 /// The timeout of one Docker query.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new agent may take to connect to Docker.
 const FIRST_CONNECTION: Duration = Duration::from_secs(2);

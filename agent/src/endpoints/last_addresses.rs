@@ -89,12 +89,15 @@ fn with_last(
     wanted: &[IpAddr],
     last: impl Iterator<Item = IpAddr>,
 ) -> Vec<IpAddr> {
-    let is_own = |ip: &IpAddr| {
-        let spaces = Rings::usable(state, node).of_network(network);
-        spaces.iter().any(|space| space.index(*ip).and_then(|at| space.owner(at)) == Some(node))
-    };
+    let is_own = |ip: &IpAddr| is_owned(state, node, network, *ip);
     let is_open = |ip: &IpAddr| wanted.iter().all(|given| given.is_ipv6() != ip.is_ipv6());
     wanted.iter().copied().chain(last.filter(is_open).filter(is_own)).collect()
+}
+
+/// Whether an address is in one of the ranges of `node`.
+pub(super) fn is_owned(state: &ClusterState, node: NodeId, network: &Network, ip: IpAddr) -> bool {
+    let spaces = Rings::usable(state, node).of_network(network);
+    spaces.iter().any(|space| space.index(ip).and_then(|at| space.owner(at)) == Some(node))
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
 use crate::storage::pending_changes::PendingChanges;
+use crate::storage::replica_addresses::ReplicaAddressStore;
 use crate::storage::space;
 
 /// The inputs for starting a membership.
@@ -124,6 +125,7 @@ async fn start(
     let state = gossip.state().borrow().clone();
     let (vpn_peers, trusted_peers) =
         LastKnown::load(agent).map(|last| (last.vpn_peers, last.trusted_peers)).unwrap_or_default();
+    let allocator = Arc::new(Allocator::new(gossip.clone(), key));
     let joined = Arc::new(Joined {
         id: gossip.id(),
         cluster: state.id,
@@ -137,11 +139,12 @@ async fn start(
         hub_key: watch::Sender::new(hub_key),
         probes: watch::Sender::default(),
         probe_history: watch::Sender::default(),
-        allocator: Arc::new(Allocator::new(gossip.clone(), key)),
+        allocator: allocator.clone(),
         host: HostAccess {
             kernel: agent.dataplane.kernel.clone(),
             events: agent.events.clone(),
             pending: PendingChanges::new(&agent.config.data_dir, agent.run_dir()),
+            replica_addresses: ReplicaAddressStore::open(&agent.config.data_dir, allocator),
             local: agent.local.watch(),
             unreachable: agent.backends.unreachable.subscribe(),
             dns_upstreams: agent.config.dns.upstreams.clone(),

@@ -35,6 +35,7 @@ use crate::networks;
 use crate::rpc_server;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::storage::pending_changes::PendingChanges;
+use crate::storage::replica_addresses::ReplicaAddressStore;
 use gossip::net::unix_ms;
 
 struct Member {
@@ -107,6 +108,7 @@ impl Member {
         let lifetime = MemberLifetime::within(&CancellationToken::new());
         let (handle, gossip) =
             net::start(config, lifetime.gossip_cancel.clone()).await.expect("a good disk");
+        let allocator = Arc::new(Allocator::new(handle.clone(), key));
         let joined = Arc::new(Joined {
             id: handle.id(),
             cluster: handle.state().borrow().id,
@@ -120,11 +122,12 @@ impl Member {
             hub_key: watch::Sender::new(SealKey::from_bytes([8; 32])),
             probes: watch::Sender::default(),
             probe_history: watch::Sender::default(),
-            allocator: Arc::new(Allocator::new(handle.clone(), key)),
+            allocator: allocator.clone(),
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),
                 events: Default::default(),
                 pending: PendingChanges::new(dir.path(), dir.path()),
+                replica_addresses: ReplicaAddressStore::open(dir.path(), allocator),
                 local: watch::Sender::default().subscribe(),
                 unreachable: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),

@@ -13,6 +13,7 @@
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | the host-local state |
 //! | `reserve` | 0600 | disk space for rewriting `local` |
+//! | `replica-addresses` | 0600 | the addresses that are reserved for replicas |
 //! | `containers/` | 0700 | the settings and images of the deployed containers |
 //! | `events` | 0600 | the event log |
 //! | `docker.seen` | 0600 | nothing; exists once this host's Docker has responded |
@@ -288,7 +289,7 @@ impl DataDir {
             allow_missing(fs::remove_dir_all(&path))
                 .map_err(|source| DataDirError::Io { path, source })?;
         }
-        self.remove(&["underlay", "events", "tunnel.time", "hub.time"])?;
+        self.remove(&["underlay", "events", "tunnel.time", "hub.time", REPLICA_ADDRESSES])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
 
@@ -409,7 +410,7 @@ pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The temporary files that a crash in [`write_whole`] can leave.
-const HALF_WRITTEN: [&str; 9] = [
+const HALF_WRITTEN: [&str; 10] = [
     "events.new",
     "local.new",
     "underlay.new",
@@ -419,11 +420,14 @@ const HALF_WRITTEN: [&str; 9] = [
     "seal.new",
     "tunnel.new",
     "recovery.new",
+    "replica-addresses.new",
 ];
 /// The directory from which pruned containers are recreated.
 pub(crate) const SAVED_CONTAINERS: &str = "containers";
 /// The directory that names the replicas which start again after a shutdown.
 pub(crate) const RUNNING_REPLICAS: &str = "running";
+/// The file with the addresses that are reserved for replicas.
+pub(crate) const REPLICA_ADDRESSES: &str = "replica-addresses";
 const LEFT: &str = "passport.left";
 /// The marker that a restore leaves for the agent.
 pub(crate) const RESTORED: &str = "restored";

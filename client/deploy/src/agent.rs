@@ -4,7 +4,7 @@ use api::client::{Client, ClientError};
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, DataMoves, Deployment, DockerDaemon, Done, DrainRequest,
     MoveRequest, Network, NetworkUpdate, Node, NodeLabelsRequest, Policy, Project, ProjectState,
-    RemoveRequest, RunHistory, ServiceDetail, WaitRequest,
+    RemoveRequest, ReplicaAddressRequest, ReplicaAddresses, RunHistory, ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -85,4 +85,5 @@ agent! {
     settle() -> Vec<String>;
     settle_node(node: str) -> bool;
     docker_daemon(node: str) -> DockerDaemon;
+    reserve_addresses(node: str, request: ReplicaAddressRequest) -> ReplicaAddresses;
 }

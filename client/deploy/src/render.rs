@@ -3,9 +3,12 @@
 pub(crate) mod mount_label;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
-use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS, TASK_NAME};
+use api::compose::{
+    ADDRESS_HOLDER, ADDRESSES, DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS, TASK_NAME,
+};
 use inspection::mac_address_label;
 use serde_json::{Value, json};
 
@@ -36,6 +39,16 @@ pub(crate) struct Site<'a> {
     pub(crate) tag: &'a str,
     /// Whether the container is a standby, which only its agent may start.
     pub(crate) is_standby: bool,
+    pub(crate) reservation: Option<&'a Reservation>,
+}
+
+/// The addresses that a host has reserved for a replica.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    /// The value of [`ADDRESS_HOLDER`].
+    pub(crate) holder: String,
+    /// The addresses by network name.
+    pub(crate) networks: BTreeMap<String, Vec<IpAddr>>,
 }
 
 /// Returns a Compose file with only this service. It contains the service's environment, so it must
@@ -54,6 +67,9 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     add_labels(&mut body["labels"], service, site);
     if site.is_standby {
         body["restart"] = json!("no");
+    }
+    if let Some(reservation) = site.reservation {
+        add_addresses(&mut body, service, reservation);
     }
     name_owners(&mut body, site.owners);
     body["volumes"] = Value::Array(mounts(service, site));
@@ -100,7 +116,7 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     if let Some(drain) = service.deploy.drain {
         labels[DRAIN_MS] = json!(drain.as_millis().to_string());
     }
-    if service.data_mounts().next().is_none() && service.settings().volumes_from.is_empty() {
+    if !service.has_data() {
         labels[STATELESS] = json!("true");
     }
     for (key, attachment) in service.settings().networks {
@@ -118,6 +134,21 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     if !mounts.digests.is_empty() {
         labels[MOUNTS_LABEL] = json!(json!(mounts).to_string());
     }
+}
+
+/// Makes the reserved addresses static. The labels tell them from those that the files state.
+fn add_addresses(body: &mut Value, service: &Service, reservation: &Reservation) {
+    let mut all = Vec::new();
+    for key in service.settings().networks.into_keys() {
+        let view::Network { name, .. } = view::read(&service.networks[key]);
+        for address in name.and_then(|name| reservation.networks.get(name)).into_iter().flatten() {
+            let family = if address.is_ipv4() { "ipv4_address" } else { "ipv6_address" };
+            body["networks"][key][family] = json!(address);
+            all.push(address.to_string());
+        }
+    }
+    body["labels"][ADDRESS_HOLDER] = json!(reservation.holder);
+    body["labels"][ADDRESSES] = json!(all.join(","));
 }
 
 fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
@@ -205,6 +236,7 @@ mod tests {
             run_id,
             tag: "",
             is_standby: false,
+            reservation: None,
         }
     }
 

@@ -45,6 +45,7 @@ mod readiness;
 pub(crate) mod recording;
 pub(crate) mod removal;
 mod replica;
+mod replica_addresses;
 pub(crate) mod restart;
 pub(crate) mod retire;
 mod rollback;

@@ -39,6 +39,7 @@ mod preflight;
 mod project;
 mod quorum;
 mod releases;
+mod replica_addresses;
 mod restarts;
 mod rolling_networks;
 mod sampling;

@@ -235,7 +235,7 @@ const RUN_FILES: [&str; 19] = [
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because
 /// it belongs to the cluster.
-const DATA_FILES: [&str; 21] = [
+const DATA_FILES: [&str; 23] = [
     "passport",
     "passport.left",
     "advertise",
@@ -254,6 +254,8 @@ const DATA_FILES: [&str; 21] = [
     "tunnel.time",
     "hub.time",
     "docker.seen",
+    "replica-addresses",
+    "replica-addresses.new",
     "reserve",
     "restored",
     "lock",

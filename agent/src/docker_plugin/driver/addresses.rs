@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
-use crate::docker_plugin::{create, last_addresses};
+use crate::docker_plugin::{create, last_addresses, replica_addresses};
+use crate::endpoints;
 use crate::state::Agent;
 
 /// Chooses or validates a new network's subnet. The subnet also serves as Docker's pool ID.
@@ -74,8 +75,8 @@ pub(super) async fn request_address(agent: &Agent, request: &AddressRef) -> Resu
         Failure::not_found(ErrorCode::UnknownNetwork, "the network no longer exists")
     })?;
     let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
-    let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
-    let address = address
+    let address = addresses
+        .first()
         .ok_or_else(|| Failure::not_found(ErrorCode::NoAddress, "no address was allocated"))?;
     agent.docker.addresses.keep(network, address, addresses);
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
@@ -102,8 +103,14 @@ pub(super) async fn reserve(
     is_v6: bool,
     wanted: Option<IpAddr>,
 ) -> Result<Addresses, Failure> {
-    let wanted: Vec<_> = wanted.into_iter().collect();
-    let claim = Claim { network: network.id, name: None, wanted: &wanted };
+    let claim = Claim { network: network.id, name: None, wanted: wanted.as_slice() };
+    if let Some(address) = wanted
+        && let Some(holder) = joined.host.replica_addresses.holders().get(&address)
+    {
+        replica_addresses::check_requester(agent, network, address, holder).await?;
+        // The last container stays recorded. It may have no static address, and return in a rollback.
+        return endpoints::addresses::take(agent, joined, network, &claim, Some(is_v6)).await;
+    }
     last_addresses::take(agent, joined, network, &claim, is_v6).await
 }
 

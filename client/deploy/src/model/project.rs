@@ -165,6 +165,11 @@ impl Service {
         self.mounts.iter().filter(|mount| !self.deploy.is_portable(&mount.target))
     }
 
+    /// Whether it has a [data mount](Self::data_mounts), or the volumes of another container.
+    pub(crate) fn has_data(&self) -> bool {
+        self.data_mounts().next().is_some() || !self.settings().volumes_from.is_empty()
+    }
+
     /// The paths of the anonymous volumes, including those of the image.
     pub(crate) fn anonymous_targets(&self) -> impl Iterator<Item = &String> {
         let anonymous = self.mounts.iter().filter(|mount| mount.source == Source::Anonymous);

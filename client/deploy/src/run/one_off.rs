@@ -165,6 +165,7 @@ async fn prepare(
         run_id: None,
         tag: &random_hex::<6>().map_err(&cannot)?,
         is_standby: false,
+        reservation: None,
     };
     let file = compose_file(&service, &site);
     let spec = OneOffSpec { file, files: site.files, base: site.base, tag: site.tag };

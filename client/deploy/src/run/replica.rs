@@ -17,7 +17,8 @@ pub(super) use self::port_survey::{listening_ports, targets};
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
 use super::readiness::{Uptime, Verdict, as_backend};
-use crate::model::{Condition, Container, Kind, Service, State, digest};
+use super::replica_addresses::NewReplica;
+use crate::model::{Condition, Container, Kind, Service, ServicePlan, State, digest};
 use crate::render::{Site, compose_file};
 
 /// What a wait requires, besides Docker's health.
@@ -39,6 +40,9 @@ pub(super) enum Role<'a> {
     Replica {
         inherit: &'a BTreeMap<String, String>,
         slot: Option<u32>,
+        plan: &'a ServicePlan,
+        /// The container that it replaces.
+        old: Option<&'a Container>,
     },
     Standby,
 }
@@ -110,11 +114,17 @@ impl<'a> Replica<'a> {
         let node = &run.prepared.world.nodes[node];
         let owners = &owners;
         let tag = &unique_tag();
-        let (inherit, slot, is_standby) = match role {
-            Role::Replica { inherit, slot } => (inherit, slot, false),
-            Role::Standby => (&BTreeMap::new(), None, true),
+        let (inherit, slot, reservation) = match role {
+            Role::Replica { inherit, slot, plan, old } => {
+                let replica = NewReplica { service, plan, node, slot, old, tag };
+                (inherit, slot, Box::pin(replica.reserve(run)).await?)
+            }
+            Role::Standby => (&BTreeMap::new(), None, None),
         };
-        let site = Site { node, slot, base, files, inherit, owners, run_id, tag, is_standby };
+        let is_standby = matches!(role, Role::Standby);
+        let reservation = reservation.as_ref();
+        let site =
+            Site { node, slot, base, files, inherit, owners, run_id, tag, is_standby, reservation };
         let file = compose_file(service, &site);
         let mut container = host.create(service, &file, base).await?;
         // The container gets its fixed name when it starts.

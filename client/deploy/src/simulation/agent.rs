@@ -10,8 +10,8 @@ use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, DataMoves, Deployment, DockerDaemon, Done,
     DrainRequest, FailoverStatus, MoveRequest, Network, NetworkUpdate, Node, NodeLabelsRequest,
-    Policy, Project, ProjectState, RemoveRequest, RunHistory, ServiceDetail, ServiceRequest,
-    Standby, StandbyState, StandbyStatus, WaitRequest,
+    Policy, Project, ProjectState, RemoveRequest, ReplicaAddressRequest, ReplicaAddresses,
+    RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -349,6 +349,15 @@ impl Agent for World {
             Ok(daemon)
         })
         .await
+    }
+
+    async fn reserve_addresses(
+        &self,
+        node: &str,
+        request: &ReplicaAddressRequest,
+    ) -> Answer<ReplicaAddresses> {
+        let step = format!("reserve the addresses of {} on {node}", request.service);
+        self.request(step, |_| Ok(super::replica_addresses::reserve(node, request))).await
     }
 
     async fn update_network(&self, name: &str, _: &NetworkUpdate) -> Answer<Done> {

@@ -7,6 +7,7 @@ mod restrictions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::compose::ADDRESSES;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -97,10 +98,16 @@ impl Watch {
         self.lost_quorums.extend(lost.map(|(key, _)| key.clone()));
         let now = Instant::now();
         let mut writers = BTreeMap::new();
+        let mut holders = BTreeMap::new();
         for (node, container) in
             state.containers().filter(|(_, container)| container.is_active(now))
         {
             let name = &container.name;
+            if let Some(addresses) = container.spec.labels.get(ADDRESSES)
+                && let Some(other) = holders.insert(addresses, name)
+            {
+                self.violations.insert(format!("{name} and {other} have the address {addresses}"));
+            }
             for (target, volume) in &container.spec.volumes {
                 if let Some(other) = writers.insert((node, volume), name) {
                     self.violations.insert(format!("{name} and {other} write to {volume}"));

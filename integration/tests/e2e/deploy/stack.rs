@@ -1,6 +1,7 @@
 //! `overlayd stack`, and the commands that work on a deployed project without its files.
 
 mod access;
+mod addresses;
 mod data;
 mod database_guide;
 mod dead_host;
@@ -66,6 +67,7 @@ const DEPLOY: [&str; 6] = ["stack", "deploy", "--resolve-image", "never", "-c", 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let modules: &[fn() -> Vec<Scenario>] = &[
         access::scenarios,
+        addresses::scenarios,
         data::scenarios,
         database_guide::scenarios,
         dead_host::scenarios,

@@ -1,0 +1,124 @@
+//! The addresses that this host reserves for its replicas, in `<data-dir>/replica-addresses`.
+//!
+//! The labels of the containers repeat them, so a missing or damaged file is rebuilt once Docker
+//! responds. The file covers the time before that, and the replicas whose containers were pruned.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use allocator::Allocator;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::data_dir::REPLICA_ADDRESSES;
+use super::reserve;
+
+/// The replica that an address is reserved for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    pub(crate) project: String,
+    /// The service's key in its Compose file.
+    pub(crate) service: String,
+    /// What tells the replica from the service's others on this host.
+    pub(crate) replica: String,
+}
+
+impl Holder {
+    /// The full name of the service.
+    pub(crate) fn service_name(&self) -> String {
+        format!("{}_{}", self.project, self.service).to_lowercase()
+    }
+
+    /// Whether a container with these values of Compose's labels belongs to the service.
+    pub(crate) fn is_service(&self, project: Option<&String>, service: Option<&String>) -> bool {
+        project == Some(&self.project) && service == Some(&self.service)
+    }
+}
+
+/// The holder of each reserved address. Subnets do not overlap, so an address implies its network.
+pub(crate) type Holders = BTreeMap<IpAddr, Holder>;
+
+/// The reservations. The allocator learns of each change once it is durable.
+#[derive(Debug)]
+pub(crate) struct ReplicaAddressStore {
+    path: PathBuf,
+    allocator: Arc<Allocator>,
+    entries: Mutex<Entries>,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    holders: Holders,
+    /// When each address was last requested, unless a container has had it since.
+    requested: BTreeMap<IpAddr, Instant>,
+}
+
+impl ReplicaAddressStore {
+    /// Reads what an earlier agent has stored, and passes it to the allocator.
+    pub(crate) fn open(data_dir: &Path, allocator: Arc<Allocator>) -> Self {
+        let path = data_dir.join(REPLICA_ADDRESSES);
+        let stored = std::fs::read(&path).ok().and_then(|file| serde_json::from_slice(&file).ok());
+        let entries = Entries { holders: stored.unwrap_or_default(), ..Entries::default() };
+        allocator.set_replica_addresses(service_names(&entries.holders));
+        Self { path, allocator, entries: Mutex::new(entries) }
+    }
+
+    pub(crate) fn holders(&self) -> Holders {
+        self.entries.lock().holders.clone()
+    }
+
+    /// Reserves an address for a container that is about to be created.
+    ///
+    /// # Errors
+    /// The file cannot be written. Nothing has changed.
+    pub(crate) fn insert(&self, address: IpAddr, holder: &Holder) -> io::Result<()> {
+        let mut entries = self.entries.lock();
+        let mut holders = entries.holders.clone();
+        holders.insert(address, holder.clone());
+        self.replace(&mut entries, holders)?;
+        entries.requested.insert(address, Instant::now());
+        Ok(())
+    }
+
+    /// Reserves the addresses that containers have. It releases any other, unless that was requested
+    /// recently or its holder `is_expected`.
+    ///
+    /// # Errors
+    /// The file cannot be written. Nothing has changed.
+    pub(crate) fn reconcile(
+        &self,
+        mut of_containers: Holders,
+        is_expected: impl Fn(&Holder) -> bool,
+    ) -> io::Result<()> {
+        let mut entries = self.entries.lock();
+        entries.requested.retain(|address, since| {
+            since.elapsed() < CREATION_TIMEOUT && !of_containers.contains_key(address)
+        });
+        for (address, holder) in &entries.holders {
+            if entries.requested.contains_key(address) || is_expected(holder) {
+                of_containers.entry(*address).or_insert_with(|| holder.clone());
+            }
+        }
+        self.replace(&mut entries, of_containers)
+    }
+
+    fn replace(&self, entries: &mut Entries, holders: Holders) -> io::Result<()> {
+        if holders != entries.holders {
+            reserve::write(&self.path, &serde_json::to_vec(&holders)?)?;
+            self.allocator.set_replica_addresses(service_names(&holders));
+            entries.holders = holders;
+        }
+        Ok(())
+    }
+}
+
+fn service_names(holders: &Holders) -> BTreeMap<IpAddr, String> {
+    holders.iter().map(|(address, holder)| (*address, holder.service_name())).collect()
+}
+
+/// How long a requested address waits for its container, or for a record that expects one.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
