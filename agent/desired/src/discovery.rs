@@ -8,9 +8,11 @@
 //! | `identity` | Makes IDs and names unique |
 //! | `clashes` | Makes the names of unrelated `traefik` definitions unique |
 //! | `stand_ins` | Keeps the shared definitions of containers that do not run |
+//! | `caddy` | Keeps caddy-docker-proxy from reading a site both from a service and from its containers |
 //! | `swarm` | Adds the services, tasks and nodes of Swarm's API, also for the `swarm_socket` |
 
 mod affected;
+mod caddy;
 mod clashes;
 mod entries;
 mod groups;
@@ -164,7 +166,7 @@ fn header(network: &Network) -> shown::Network {
 }
 
 fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
-    let Entry { endpoint, details, is_running, .. } = entry;
+    let Entry { endpoint, service, details, is_running, .. } = entry;
     let body = &endpoint.body;
     let healthy = state.health.get(&body.id).map(|known| known.health == Health::Healthy);
     let is_usable =
@@ -176,6 +178,8 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
         running: is_running,
         // Traefik skips an unhealthy container, even if its service disables the health check.
         healthy: healthy.filter(|healthy| *healthy || !is_running),
+        task_labels: service
+            .and_then(|service| caddy::task_labels(state, service, &details.labels)),
         labels: details.labels,
         env: details.env,
         ports: details.ports,

@@ -24,6 +24,16 @@ pub(crate) fn task_name(body: &EndpointBody) -> Option<&String> {
     body.aliases.iter().find(|alias| is_task_name(body, alias))
 }
 
+/// The ID and the slot in the name of the endpoint's task, if other hosts accept that name.
+pub(crate) fn task_id_and_slot<'a>(
+    state: &ClusterState,
+    endpoint: &'a Endpoint,
+) -> Option<(&'a str, Option<u32>)> {
+    let name = task_name(&endpoint.body).filter(|name| may_have(state, endpoint, name))?;
+    let task = TaskName::parse(&endpoint.body, name)?;
+    Some((task.id, task.slot.parse().ok()))
+}
+
 /// The aliases that have the form of a short container ID. A host name can have that form too.
 pub(crate) fn short_ids(body: &EndpointBody) -> impl Iterator<Item = &String> {
     body.aliases.iter().filter(|alias| {
@@ -31,21 +41,22 @@ pub(crate) fn short_ids(body: &EndpointBody) -> impl Iterator<Item = &String> {
     })
 }
 
-/// The parts of a task's name that say where it belongs.
+/// The parts of a task's name.
 struct TaskName<'a> {
     project: &'a str,
     service: &'a str,
     slot: &'a str,
+    id: &'a str,
 }
 
 impl<'a> TaskName<'a> {
     fn parse(body: &'a EndpointBody, name: &'a str) -> Option<Self> {
-        let (rest, _) = name.rsplit_once('.').filter(|(_, id)| is_task_id(id.as_bytes()))?;
+        let (rest, id) = name.rsplit_once('.').filter(|(_, id)| is_task_id(id.as_bytes()))?;
         let (full_service, slot) = rest.rsplit_once('.')?;
         let project = body.labels.get(compose::PROJECT)?;
         let service = body.labels.get(compose::SERVICE)?;
         let is_own = full_service.eq_ignore_ascii_case(&format!("{project}_{service}"));
-        is_own.then_some(Self { project, service, slot })
+        is_own.then_some(Self { project, service, slot, id })
     }
 
     /// Whether the task's service is attached to `network`.

@@ -4,6 +4,7 @@
 //! The stages follow docker/cli. Each file is interpolated, checked and expanded to the long syntax
 //! on its own. The files are then merged, which gives the output of `stack config`, and converted.
 
+mod caddy;
 mod convert;
 mod environment;
 mod merge;
@@ -31,6 +32,7 @@ pub(super) fn load(request: &Request, files: &mut Files<'_>) -> Option<(String, 
 
 /// Rewrites the merged Swarm file into a Compose document.
 pub(super) fn convert(root: &mut Node, request: &Request, findings: &mut Findings) {
+    caddy::check(root, findings);
     convert::document(root, request.project.as_deref().unwrap_or_default(), findings);
 }
 

@@ -3,6 +3,7 @@
 //! The replacement is not part of a service's version, unless `x-overlayd.docker_socket` states it.
 //! A container that has Docker's socket therefore stays until its service changes.
 
+pub(crate) mod caddy;
 mod command_line;
 pub(crate) mod mount;
 pub(crate) mod programs;
@@ -11,17 +12,19 @@ mod tests;
 mod traefik;
 pub(crate) mod usage;
 
+use std::collections::BTreeMap;
+
 use api::error::{Failure, escape_untrusted};
 use compose::DockerSocket;
 use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
 
+use self::caddy::KnownNetwork;
 use self::usage::Usage;
 use crate::model::socket::STATED_LABEL;
 use crate::model::{Container, Service};
 
 const STATE_SWARM: &str = "set `x-overlayd: {docker_socket: swarm}`";
-const NAME_NETWORK: &str =
-    "name the network of its sites in `x-overlayd: {docker_socket: NETWORK}`";
+const JOIN_NETWORK: &str = "attach it to the overlay network of its sites";
 const KEEP_DOCKERS: &str = "to keep Docker's socket, set `x-overlayd: {docker_socket: host}`";
 const FINDS_NOTHING: &str = "its program would find none of overlayd's services on Docker's socket";
 
@@ -37,6 +40,8 @@ pub(crate) struct SocketContext<'a> {
     pub(crate) proxy: Option<&'a str>,
     /// Whether the service comes from a saved release, which cannot be corrected.
     pub(crate) is_replay: bool,
+    /// The networks by name. Only caddy-docker-proxy's socket depends on them.
+    pub(crate) networks: BTreeMap<String, KnownNetwork>,
 }
 
 /// The socket of a service's new containers.
@@ -65,6 +70,12 @@ impl SocketContext<'_> {
                 .map_err(|failure| failure.within("`x-overlayd.docker_socket`"));
         }
         let recognised = self.recognised();
+        if self.usage == Usage::Caddy && recognised.socket.is_some() {
+            self.require(caddy::check_prefix(self.service, &self.networks))?;
+            if let Some(kept) = self.keep_caddys_network()? {
+                return Ok(kept);
+            }
+        }
         let Some(socket) = &recognised.socket else {
             let Some(socket) = self.inherited() else {
                 self.blindness().map_or(Ok(()), |failure| self.refuse_if_changed(failure))?;
@@ -98,7 +109,7 @@ impl SocketContext<'_> {
     fn blindness(&self) -> Option<Failure> {
         let hint = match self.usage {
             Usage::Caddy if mount::has_docker_socket(self.service) => {
-                format!("{NAME_NETWORK}; {KEEP_DOCKERS}")
+                format!("{JOIN_NETWORK}; {KEEP_DOCKERS}")
             }
             Usage::SwarmOverTcp if !self.project_states_key => {
                 format!("{STATE_SWARM} on {}, or `host` to keep Docker's socket", self.proxy?)
@@ -112,6 +123,26 @@ impl SocketContext<'_> {
     fn refuse_if_changed(&self, failure: Failure) -> Result<(), Failure> {
         let is_deployed = self.containers.iter().any(|old| self.is_current(old));
         if is_deployed || self.is_replay { Ok(()) } else { Err(failure) }
+    }
+
+    /// Refuses a service that fails a `check`, as [`Self::refuse_if_changed`] does.
+    fn require(&self, check: Result<(), Failure>) -> Result<(), Failure> {
+        check.or_else(|failure| self.refuse_if_changed(failure))
+    }
+
+    /// A Caddy that has outgrown a network's socket may still serve containers that only that socket
+    /// shows, so its file must decide.
+    fn keep_caddys_network(&self) -> Result<Option<Choice>, Failure> {
+        let has_outgrown =
+            |socket: &&str| *socket != SWARM_SOCKET && caddy::only_network(self.service).is_none();
+        let Some(network) = self.inherited().filter(has_outgrown) else { return Ok(None) };
+        let problem = format!("its socket shows only network {network}");
+        let remedy = format!(
+            "{STATE_SWARM} for the Swarm stacks on all networks, or `docker_socket: {network}` to \
+             keep that network's other containers"
+        );
+        self.refuse_if_changed(Failure::new(&problem).hint(&remedy))?;
+        Ok(Some(Choice::replaced(network, Some(&format!("{problem}; {remedy}")))))
     }
 
     /// The socket that an earlier run has recognised, unless the service is known to need Docker's
@@ -143,6 +174,9 @@ impl SocketContext<'_> {
             DockerSocket::Network(network) => self.network(network)?,
         };
         mount::check(self.service)?;
+        if self.usage == Usage::Caddy && socket != SWARM_SOCKET {
+            self.require(caddy::check_network(self.service, socket, &self.networks))?;
+        }
         let hidden = "its network's socket hides all but the proxy labels and `discovery_labels`; add \
             those that its clients filter by, or a negative filter matches everything";
         let may_miss_labels = socket != SWARM_SOCKET && self.usage != Usage::Caddy;
@@ -164,7 +198,6 @@ impl SocketContext<'_> {
 
     /// The choice for a new service that does not state the key.
     fn recognised(&self) -> Choice {
-        let networks = Vec::from_iter(&self.service.overlay_networks);
         match self.usage {
             Usage::Writes(advice) => Choice::unchanged(format!(
                 "its program writes to Swarm's API, and cannot manage overlayd's services; {advice}"
@@ -191,15 +224,24 @@ impl SocketContext<'_> {
                      Swarm provider; to keep Docker's socket, set `x-overlayd: {docker_socket: host}`",
                 ),
             ),
-            Usage::Caddy if networks.len() == 1 => Choice::replaced(
-                networks[0],
-                Some(
-                    "reads the labels of its network's containers on all hosts, and no Swarm configs",
-                ),
-            ),
-            Usage::Caddy => {
-                Choice::unchanged(format!("finds no services on Docker's socket; {NAME_NETWORK}"))
+            Usage::Caddy if self.service.overlay_networks.is_empty() => {
+                Choice::unchanged(format!("finds no services on Docker's socket; {JOIN_NETWORK}"))
             }
+            Usage::Caddy => match caddy::only_network(self.service) {
+                Some(network) => Choice::replaced(
+                    network,
+                    Some(
+                        "reads its network's services and containers on all hosts, and no Swarm \
+                         configs",
+                    ),
+                ),
+                None => Choice::replaced(
+                    SWARM_SOCKET,
+                    Some(
+                        "reads the services of Swarm stacks, and no other containers or Swarm configs",
+                    ),
+                ),
+            },
             Usage::Unknown => Choice::unchanged(format!(
                 "mounts Docker's socket, which shows only its host's containers; if its program \
                  reads Swarm's services, tasks or nodes, {STATE_SWARM}"

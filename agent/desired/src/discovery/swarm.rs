@@ -1,7 +1,8 @@
 //! Describes the services of Swarm files as Swarm's API would.
 //!
-//! A network's socket shows that network, and only the labels that its discovery allows. The Swarm
-//! socket takes the place of a manager's Docker socket, so it shows all networks and labels.
+//! A network's socket shows that network, and only the labels that its discovery allows or that
+//! Caddy's templates read. The Swarm socket takes the place of a manager's Docker socket, so it shows
+//! all networks and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +17,10 @@ use types::swarm_api::STACK_NAMESPACE;
 use super::entries::{SHORT_ID, compose_name, is_like_id, is_trusted_service};
 use super::identity::derived_id;
 use super::traefik::{self, Definitions, Labels};
-use super::{header, stand_ins};
-use crate::Unreachable;
+use super::{caddy, header, stand_ins};
 use crate::addresses::{ClaimState, Rings, claim_states_of, families, vips_on};
 use crate::services::Ineligible;
+use crate::{Unreachable, replica_names};
 
 /// The length of Swarm's IDs.
 const ID_CHARS: usize = 25;
@@ -67,6 +68,7 @@ pub(super) fn view(
         .into_iter()
         .map(|(service, swarm)| (swarm_id(service.id.as_bytes()), scope.service(service, swarm)))
         .collect();
+    make_task_ids_unique(&mut services);
     stand_ins::add_to_services(&mut services);
     let networks = networks.iter().map(|network| (network.settings.name.clone(), header(network)));
     Swarm { services, nodes: scope.nodes(), networks: networks.collect() }
@@ -108,7 +110,7 @@ impl<'a> Scope<'a> {
         let spec = &service.body.spec;
         let (labels, container_labels) = swarm.split_labels(&spec.labels);
         let in_stack = |labels| {
-            let mut labels = self.visible(labels);
+            let mut labels = self.visible(labels, |key| caddy::reads_label(&spec.labels, key));
             labels.insert(STACK_NAMESPACE.into(), swarm.stack.clone());
             labels
         };
@@ -139,6 +141,7 @@ impl<'a> Scope<'a> {
     /// One task for each container, which has an endpoint on each of its networks.
     fn tasks(&self, service: &Service) -> Vec<Task> {
         let mut tasks = BTreeMap::<(NodeId, String), Task>::new();
+        let is_controlled = caddy::is_controlled_server(&service.body.spec.labels);
         for backend in self.state.backends_of(service) {
             let Backend { endpoint, .. } = backend;
             let body = &endpoint.body;
@@ -152,11 +155,17 @@ impl<'a> Scope<'a> {
                 container: container.cloned().unwrap_or_default(),
                 node: endpoint.node.to_string(),
                 is_running: true,
+                awaits_configuration: is_controlled,
                 ..Task::default()
             });
+            if let Some((id, slot)) = replica_names::task_id_and_slot(self.state, endpoint) {
+                task.id = id.to_owned();
+                task.slot = slot.unwrap_or(0);
+            }
+            let obstacle = Ineligible::for_backend(&backend, *claim, self.unreachable);
             // Without its preferred network, Traefik would use an address that it cannot reach.
-            task.is_running &=
-                Ineligible::for_backend(&backend, *claim, self.unreachable).is_none();
+            task.is_running &= obstacle.is_none();
+            task.awaits_configuration &= obstacle.as_ref().is_none_or(is_before_service);
             let network = &self.state.networks[&body.network];
             task.attachments.extend(attachment(network, body.addresses()));
         }
@@ -171,7 +180,7 @@ impl<'a> Scope<'a> {
             let shown = Node {
                 name: facts.name.clone(),
                 address: facts.advertise,
-                labels: self.visible(labels.unwrap_or_default()),
+                labels: self.visible(labels.unwrap_or_default(), |_| false),
                 is_manager: state.is_manager(node.id),
                 is_drained: state.drained.contains(&node.id),
                 is_down: self.unreachable.nodes.contains(&node.id),
@@ -181,23 +190,45 @@ impl<'a> Scope<'a> {
         nodes.collect()
     }
 
-    fn visible(&self, mut labels: Labels) -> Labels {
+    fn visible(&self, mut labels: Labels, is_read: impl Fn(&str) -> bool) -> Labels {
         if let Some(network) = self.only {
-            labels.retain(|key, _| network.settings.is_discovery_label(key));
+            labels.retain(|key, _| network.settings.is_discovery_label(key) || is_read(key));
         }
         labels
     }
 }
 
-/// Gives each task one of the recorded slots of its node, or else a number above all of them.
+/// Whether a container with this obstacle may get requests as soon as it is ready.
+fn is_before_service(obstacle: &Ineligible) -> bool {
+    matches!(obstacle, Ineligible::Starting | Ineligible::Unhealthy | Ineligible::NoWeight)
+}
+
+/// Replaces each ID that several tasks claim, because a node chooses the IDs in its tasks' names.
+fn make_task_ids_unique(services: &mut BTreeMap<String, shown::Service>) {
+    let mut claimants = BTreeMap::<String, Vec<&mut Task>>::new();
+    for task in services.values_mut().flat_map(|service| &mut service.tasks) {
+        claimants.entry(task.id.clone()).or_default().push(task);
+    }
+    for tasks in claimants.into_values().filter(|tasks| tasks.len() > 1) {
+        for (index, task) in tasks.into_iter().enumerate() {
+            task.id = swarm_id(format!("{} {index}", task.id).as_bytes());
+        }
+    }
+}
+
+/// Gives each task whose name has no slot one of the other recorded slots of its node, or else a
+/// number above all of them.
 fn assign_slots(tasks: &mut [Task], deployment: Option<&Deployment>) {
+    let named = BTreeSet::from_iter(tasks.iter().map(|task| task.slot));
     let mut free = BTreeMap::<String, Vec<u32>>::new();
-    let mut highest = 0;
+    let mut highest = named.last().copied().unwrap_or(0);
     for (slot, node) in deployment.iter().flat_map(|record| &record.slots).rev() {
-        free.entry(node.to_string()).or_default().push(*slot);
+        if !named.contains(slot) {
+            free.entry(node.to_string()).or_default().push(*slot);
+        }
         highest = highest.max(*slot);
     }
-    for task in tasks {
+    for task in tasks.iter_mut().filter(|task| task.slot == 0) {
         task.slot = free.get_mut(&task.node).and_then(Vec::pop).unwrap_or_else(|| {
             highest = highest.saturating_add(1);
             highest

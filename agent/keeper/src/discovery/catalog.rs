@@ -33,6 +33,8 @@ pub(super) struct Entry {
     pub(super) details: OnceLock<Bytes>,
     /// The same container as running, unless it runs anyway.
     running: Option<Arc<Entry>>,
+    /// The same container with its `task_labels`, if it has any.
+    task: Option<Arc<Entry>>,
 }
 
 impl Entry {
@@ -41,13 +43,30 @@ impl Entry {
             let running = Container { running: true, ..Container::clone(&container) };
             Self::new(id.clone(), Arc::new(running), network.clone())
         });
+        let task = container.task_labels.clone().map(|labels| {
+            let task = Container { labels, task_labels: None, ..Container::clone(&container) };
+            Self::new(id.clone(), Arc::new(task), network.clone())
+        });
         let list_item = OnceLock::new();
         let details = OnceLock::new();
-        Arc::new(Self { id, container, network, list_item, details, running })
+        Arc::new(Self { id, container, network, list_item, details, running, task })
     }
 
     pub(super) fn running_version(self: &Arc<Self>) -> &Arc<Self> {
         self.running.as_ref().unwrap_or(self)
+    }
+
+    pub(super) fn task_version(self: &Arc<Self>) -> &Arc<Self> {
+        self.task.as_ref().unwrap_or(self)
+    }
+
+    /// Whether Docker has given the container this ID. The Swarm socket knows only an ID's start.
+    pub(super) fn has_id(&self, id: &str) -> bool {
+        if self.network.name == SWARM_SOCKET {
+            id.len() == self.id.len() && id.get(..SHORT_ID) == self.id.get(..SHORT_ID)
+        } else {
+            id == self.id
+        }
     }
 }
 
@@ -60,21 +79,28 @@ pub(super) enum Audience {
     Others,
 }
 
-/// A change to a container.
+/// What an event is about.
+#[derive(Clone)]
+pub(super) enum Subject {
+    Container(Arc<Entry>, Audience),
+    Service { id: String, name: String },
+}
+
+/// A change to a container or a service.
 #[derive(Clone)]
 pub(super) struct Event {
     /// The time since the Unix epoch.
     pub(super) time: Duration,
     /// Docker's name for the change.
     pub(super) action: &'static str,
-    pub(super) entry: Arc<Entry>,
-    pub(super) audience: Audience,
+    pub(super) subject: Subject,
 }
 
 impl Event {
     /// Whether Traefik lists the containers again after this event.
     pub(super) fn reloads_traefik(&self) -> bool {
-        !matches!(self.action, "create" | "destroy")
+        matches!(self.subject, Subject::Container(..))
+            && !matches!(self.action, "create" | "destroy")
     }
 }
 
@@ -131,8 +157,7 @@ impl Catalog {
                     let event = |(action, entry)| Event {
                         time,
                         action,
-                        entry: Arc::clone(entry),
-                        audience,
+                        subject: Subject::Container(Arc::clone(entry), audience),
                     };
                     events.extend(actions(old, new).into_iter().map(event));
                 };
@@ -150,6 +175,7 @@ impl Catalog {
                     new.map(Entry::running_version),
                 );
             }
+            events.extend(service_events(&previous.swarm, &swarm, time));
         }
         let details = OnceLock::new();
         let followers = previous.map(|previous| previous.followers.clone()).unwrap_or_default();
@@ -177,10 +203,16 @@ impl Catalog {
         self.header.name == SWARM_SOCKET
     }
 
+    /// Whether the socket reports an active Swarm, which makes caddy-docker-proxy read the services.
+    pub(super) fn has_swarm(&self) -> bool {
+        self.is_swarm_socket() || !self.swarm.services.is_empty()
+    }
+
     /// The events since the last list of the proxy that is furthest behind.
     pub(super) fn unread_events(&self) -> &[Event] {
-        let unread = self.followers.slowest().and_then(|position| self.events_from(position));
-        unread.unwrap_or_default()
+        let Some(position) = self.followers.slowest() else { return &[] };
+        // Events of services can push the position out of the history, because they cause no list.
+        self.events_from(position.max(self.first_event)).unwrap_or_default()
     }
 
     /// The state that this catalog was made from.
@@ -196,8 +228,10 @@ impl Catalog {
     /// Finds a container by its ID, its name, or a prefix that only its ID has.
     pub(super) fn find(&self, key: &str) -> Option<&Arc<Entry>> {
         self.by_id_or_name.get(key).or_else(|| {
-            let following = self.by_id.range::<str, _>((Bound::Included(key), Bound::Unbounded));
-            let mut found = following.take_while(|(id, _)| !key.is_empty() && id.starts_with(key));
+            let start = key.get(..SHORT_ID).unwrap_or(key);
+            let following = self.by_id.range::<str, _>((Bound::Included(start), Bound::Unbounded));
+            let similar = following.take_while(|(id, _)| !key.is_empty() && id.starts_with(start));
+            let mut found = similar.filter(|(id, entry)| id.starts_with(key) || entry.has_id(key));
             let (_, entry) = found.next()?;
             found.next().is_none().then_some(entry)
         })
@@ -244,5 +278,23 @@ fn actions<'a>(
     candidates.into_iter().filter_map(|(action, entry)| Some((action, entry?))).collect()
 }
 
+/// The events between two states of the services. Swarm has none for a change of the tasks alone,
+/// but without one, caddy-docker-proxy would send requests to another host's old task for 30 s.
+fn service_events(old: &Swarm, new: &Swarm, time: Duration) -> Vec<Event> {
+    let events = side_by_side(&old.services, &new.services).filter_map(|(id, versions)| {
+        let (action, service) = match versions {
+            [None, Some(new)] => ("create", new),
+            [Some(old), Some(new)] if old != new => ("update", new),
+            [Some(old), None] => ("remove", old),
+            _ => return None,
+        };
+        let subject = Subject::Service { id: id.clone(), name: service.name.clone() };
+        Some(Event { time, action, subject })
+    });
+    events.collect()
+}
+
+/// The length of the usual abbreviation of a container's ID.
+const SHORT_ID: usize = 12;
 /// How many events are kept in addition to those of the last change.
 const HISTORY: usize = 1024;

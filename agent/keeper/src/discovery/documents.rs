@@ -10,14 +10,14 @@ use ipnet::IpNet;
 use keeper_types::discovery::Container;
 use serde_json::{Value, json};
 
-use super::catalog::{Catalog, Entry, Event, NetworkHeader};
+use super::catalog::{Catalog, Entry, Event, NetworkHeader, Subject};
 use crate::message::BUILD;
 
 /// The advertised API version. It is the oldest that the client of Docker 29.0 accepts.
 pub(super) const API_VERSION: &str = "1.44";
 /// The driver of every network.
 pub(super) const DRIVER: &str = "overlayd";
-/// The scope of every event, and of the network of a network's socket.
+/// The scope of a container's events, and of the network of a network's socket.
 pub(super) const SCOPE: &str = "local";
 
 /// Encodes a document on one line.
@@ -40,8 +40,7 @@ pub(super) fn version() -> Value {
 pub(super) fn info(catalog: &Catalog) -> Value {
     let all = catalog.newest_first.iter().filter(|entry| !entry.container.is_stand_in).count();
     let running = catalog.newest_first.iter().filter(|entry| entry.container.running).count();
-    // On a network's socket, caddy-docker-proxy would otherwise read each site twice.
-    let is_active = catalog.is_swarm_socket();
+    let is_active = catalog.has_swarm();
     let swarm_state = if is_active { "active" } else { "inactive" };
     json!({
         "ID": catalog.header.settings.id,
@@ -172,25 +171,38 @@ pub(super) fn network_details(catalog: &Catalog) -> &Bytes {
     })
 }
 
-/// An item of `GET /events`. Older clients read `status`, `id` and `from`.
+/// An item of `GET /events`.
 pub(super) fn event(event: &Event) -> Value {
-    let container = &event.entry.container;
+    let mut document = match &event.subject {
+        Subject::Container(entry, _) => container_event(entry, event.action),
+        Subject::Service { id, name } => json!({
+            "Type": "service",
+            "Actor": {"ID": id, "Attributes": {"name": name}},
+            "scope": "swarm",
+        }),
+    };
+    document["Action"] = event.action.into();
+    document["time"] = event.time.as_secs().into();
+    document["timeNano"] = i64::try_from(event.time.as_nanos()).unwrap_or(i64::MAX).into();
+    document
+}
+
+/// Older clients read `status`, `id` and `from`.
+fn container_event(entry: &Entry, action: &str) -> Value {
+    let container = &entry.container;
     let mut attributes = container.labels.clone();
     attributes.insert("name".into(), container.name.clone());
     attributes.insert("image".into(), container.image.clone());
-    if event.action == "die" {
+    if action == "die" {
         attributes.insert("exitCode".into(), "0".into());
     }
     json!({
-        "status": event.action,
-        "id": event.entry.id,
+        "status": action,
+        "id": entry.id,
         "from": container.image,
         "Type": "container",
-        "Action": event.action,
-        "Actor": {"ID": event.entry.id, "Attributes": attributes},
+        "Actor": {"ID": entry.id, "Attributes": attributes},
         "scope": SCOPE,
-        "time": event.time.as_secs(),
-        "timeNano": i64::try_from(event.time.as_nanos()).unwrap_or(i64::MAX),
     })
 }
 

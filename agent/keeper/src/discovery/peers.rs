@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -24,6 +25,9 @@ pub(super) struct Peer {
     pub(super) container_id: Option<Arc<str>>,
     /// The process ID, if the process is Traefik itself and no socket proxy.
     pub(super) traefik_pid: Option<i32>,
+    /// Whether the process has listed the configs. caddy-docker-proxy does so before it lists the
+    /// containers, and only if it will list the services too.
+    pub(super) reads_services: Arc<AtomicBool>,
     container_queue: Arc<Mutex<()>>,
     process_queue: Arc<Mutex<()>>,
     pub(super) position: ReadPosition,

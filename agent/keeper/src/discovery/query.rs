@@ -9,7 +9,7 @@ use regex_automata::nfa::thompson::{self, WhichCaptures};
 use regex_automata::util::syntax;
 use serde::Deserialize;
 
-use super::catalog::{Entry, Event, NetworkHeader};
+use super::catalog::{Entry, Event, NetworkHeader, Subject};
 use super::documents::{self, DRIVER, SCOPE};
 
 /// The filters of `GET /containers/json`.
@@ -99,10 +99,25 @@ impl Query {
         let without_detail = event.action.split(':').next();
         self.since.is_none_or(|since| since <= event.time)
             && self.until.is_none_or(|until| event.time <= until)
-            && self.any("type", |kind| kind == "container")
-            && self.any("scope", |scope| scope == SCOPE)
             && self.any("event", |wanted| wanted == event.action || Some(wanted) == without_detail)
-            && self.matches_container(&event.entry)
+            && self.matches_subject(&event.subject)
+    }
+
+    /// Only a client that asks for services by their type gets their events.
+    fn matches_subject(&self, subject: &Subject) -> bool {
+        match subject {
+            Subject::Container(entry, _) => {
+                self.any("type", |kind| kind == "container")
+                    && self.any("scope", |scope| scope == SCOPE)
+                    && self.matches_container(entry)
+            }
+            Subject::Service { .. } => {
+                self.filters.keys().all(|name| ["event", "scope", "type"].contains(&name.as_str()))
+                    && self.filters.contains_key("type")
+                    && self.any("type", |kind| kind == "service")
+                    && self.any("scope", |scope| scope == "swarm")
+            }
+        }
     }
 
     /// Whether a filter is absent, or one of its values matches.

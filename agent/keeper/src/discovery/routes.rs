@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -63,8 +64,7 @@ impl Session {
             Ok(response) => response,
             Err(BadQuery(message)) => error(StatusCode::BAD_REQUEST, &message),
         };
-        let swarm =
-            if self.catalog.borrow().is_swarm_socket() { "active/manager" } else { "inactive" };
+        let swarm = if self.catalog.borrow().has_swarm() { "active/manager" } else { "inactive" };
         let headers = [("api-version", API_VERSION), ("ostype", "linux"), ("swarm", swarm)];
         (headers, response).into_response()
     }
@@ -94,6 +94,10 @@ impl Session {
             (&Method::GET, ["networks", key]) => self.inspect_network(&catalog, key),
             (&Method::GET, ["events"]) => {
                 self.subscribe(&catalog, viewer, Query::parse(query, EVENT_FILTERS)?)
+            }
+            (&Method::GET, ["configs"]) => {
+                self.peer.reads_services.store(true, Ordering::Relaxed);
+                ok("[]\n")
             }
             (&Method::GET, [segment] | [segment, _]) => match Collection::from_segment(segment) {
                 Some(kind) => self.read_swarm(&viewer, kind, path.get(1).copied(), query).await?,
@@ -168,9 +172,11 @@ impl Session {
     async fn list(&mut self, catalog: &Catalog, viewer: &Viewer, query: Query) -> Response {
         self.listed.clear();
         let mut parts = vec![Bytes::from_static(b"[")];
+        let reads_services = self.peer.reads_services.load(Ordering::Relaxed);
         for entries in catalog.newest_first.chunks(CONTAINERS_PER_TURN) {
             self.peer.turn().await;
             for entry in entries.iter().filter_map(|entry| viewer.view(entry)) {
+                let entry = if reads_services { entry.task_version() } else { entry };
                 if (query.all || entry.container.running)
                     && query.limit != Some(self.listed.len())
                     && query.matches_container(entry)

@@ -134,8 +134,9 @@ impl SwarmApi<'_> {
         query.any("id", |start| task.id.starts_with(start))
             && query.any("name", |start| service.task_name(task).starts_with(start))
             && query.any("node", |wanted| wanted == task.node || Some(wanted) == node)
-            && query
-                .any("desired-state", |state| state.eq_ignore_ascii_case(documents::state(task)))
+            && query.any("desired-state", |state| {
+                state.eq_ignore_ascii_case(documents::desired_state(task))
+            })
             && query.any("runtime", |runtime| ["container", ""].contains(&runtime))
     }
 

@@ -67,7 +67,7 @@ impl Client {
     }
 }
 
-async fn values(body: Body) -> Vec<Value> {
+pub(super) async fn values(body: Body) -> Vec<Value> {
     let bytes = to_bytes(body, usize::MAX).await.expect("a body");
     serde_json::Deserializer::from_slice(&bytes)
         .into_iter()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 
-use super::catalog::{Audience, Catalog, Entry, Event};
+use super::catalog::{Audience, Catalog, Entry, Event, Subject};
 use super::peers::Peer;
 
 /// The client of a request.
@@ -36,10 +36,10 @@ impl Viewer {
     }
 
     pub(super) fn gets(&self, event: &Event) -> bool {
-        match event.audience {
-            Audience::All => true,
-            Audience::Insiders => self.is_insider(&event.entry),
-            Audience::Others => !self.is_insider(&event.entry),
+        match &event.subject {
+            Subject::Container(_, Audience::All) | Subject::Service { .. } => true,
+            Subject::Container(entry, Audience::Insiders) => self.is_insider(entry),
+            Subject::Container(entry, Audience::Others) => !self.is_insider(entry),
         }
     }
 
@@ -50,7 +50,8 @@ impl Viewer {
             Self::Traefik => container.is_stand_in,
             Self::Other(own) => {
                 let is_nginx = container.labels.contains_key(NGINX) && container.env.is_empty();
-                !container.is_stand_in && (is_nginx || own.as_deref() == Some(&entry.id))
+                let is_own = own.as_deref().is_some_and(|id| entry.has_id(id));
+                !container.is_stand_in && (is_nginx || is_own)
             }
         }
     }

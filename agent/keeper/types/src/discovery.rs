@@ -58,6 +58,9 @@ pub struct Container {
     pub healthy: Option<bool>,
     /// The labels.
     pub labels: BTreeMap<String, String>,
+    /// The labels for a Caddy that reads those of the container's service from Swarm's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_labels: Option<BTreeMap<String, String>>,
     /// The environment variables that proxies read.
     pub env: BTreeMap<String, String>,
     /// The exposed ports.

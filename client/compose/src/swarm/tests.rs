@@ -247,3 +247,17 @@ fn port_ranges_cannot_expand_without_limit() {
     let text = messages(&[&web(&format!("ports: [{}]", "1-65535, ".repeat(1_000)))]);
     assert!(text.contains("expands to more than the limit"), "{text}");
 }
+
+#[test]
+fn what_caddy_could_read_only_from_swarm_is_refused() {
+    let config = "configs: {base: {file: /secrets/base, labels: {caddy: }}}";
+    let text = messages(&[&(web("") + config)]);
+    assert!(text.contains("error: caddy-docker-proxy cannot find config `base`"), "{text}");
+    assert!(text.contains("CADDY_DOCKER_CADDYFILE_PATH=/base"), "{text}");
+    assert_eq!(messages(&[&(web("configs: [base]") + config)]), "");
+    for (field, is_refused) in [("Image", true), ("Labels.site", false)] {
+        let template = format!("{{{{.Spec.TaskTemplate.ContainerSpec.{field}}}}}");
+        let text = messages(&[&web(&format!("deploy: {{labels: ['caddy={template}']}}"))]);
+        assert_eq!(text.contains("error: label `caddy` reads"), is_refused, "{text}");
+    }
+}

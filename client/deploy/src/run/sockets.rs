@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
-use api::types::NetworkUpdate;
+use api::types::{Network, NetworkUpdate};
 use compose::Stack;
 use gossip::proxy_labels;
 
@@ -15,7 +15,9 @@ use crate::host::operation::HostOperation;
 use crate::model::{Project, Service, World};
 use crate::output::all;
 use crate::plan::eligibility;
+use crate::sockets::caddy::KnownNetwork;
 use crate::sockets::programs::{self, config_paths, host_path};
+use crate::sockets::usage::Usage;
 use crate::sockets::{Choice, SocketContext, mount};
 
 /// Replaces Docker's socket in the services of one stack.
@@ -64,9 +66,13 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let config = self.read_config(service, bundle).await?;
+        let usage = programs::usage(service, config.as_deref(), stack);
+        let networks =
+            if usage == Usage::Caddy { self.known_networks().await? } else { BTreeMap::new() };
         let situation = SocketContext {
             service,
-            usage: programs::usage(service, config.as_deref(), stack),
+            usage,
+            networks,
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),
             proxy: programs::socket_proxy(service, config.as_deref(), stack),
             is_replay: self.is_replay,
@@ -86,6 +92,21 @@ impl Sockets<'_> {
             bundle.add_socket_link(&mount.link.name);
         }
         Ok(notice)
+    }
+
+    /// The cluster's networks, with what the stack adds to them.
+    async fn known_networks(&self) -> Result<BTreeMap<String, KnownNetwork>, Failure> {
+        let mut known = BTreeMap::new();
+        for live in self.cluster.retry(|| self.cluster.agent.networks()).await? {
+            let Network { name, subnets, discovery_labels, .. } = live;
+            known.insert(name, KnownNetwork { subnets, discovery_labels });
+        }
+        for request in self.stack.networks.values().map(|network| &network.request) {
+            let network = known.entry(request.name.clone()).or_default();
+            network.subnets.extend(&request.subnets);
+            network.discovery_labels.extend(request.discovery_labels.iter().flatten().cloned());
+        }
+        Ok(known)
     }
 
     /// Reads the program's configuration from the copied files, or from one of the service's hosts.

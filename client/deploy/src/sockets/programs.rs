@@ -5,8 +5,8 @@ use std::path::Path;
 use compose::Stack;
 
 use super::command_line::{flag, words};
-use super::traefik;
 use super::usage::Usage;
+use super::{caddy, traefik};
 use crate::model::Service;
 use crate::project::clean;
 use crate::view::MountKind;
@@ -53,15 +53,23 @@ pub(crate) fn usage(service: &Service, config: Option<&str>, stack: &Stack) -> U
     }
     match (program(service), config) {
         (Some(Program::Traefik), _) => match traefik::usage(service, config) {
-            Usage::Unknown if has_traefik_labels(stack) && runs(service, "traefik") => {
+            Usage::Unknown if has_deploy_labels(stack, "traefik.") && runs(service, "traefik") => {
                 Usage::ProbablySwarm
             }
             usage => usage,
         },
         (Some(Program::Prometheus), Some(config)) => prometheus_usage(config),
-        _ if runs(service, "caddy-docker-proxy") => Usage::Caddy,
-        _ => Usage::Unknown,
+        _ => caddy_usage(service, stack).unwrap_or(Usage::Unknown),
     }
+}
+
+/// Without labels under `deploy`, the program may be content with its host's containers.
+fn caddy_usage(service: &Service, stack: &Stack) -> Option<Usage> {
+    let needs_swarm = has_deploy_labels(stack, "caddy");
+    if !(runs(service, "caddy-docker-proxy") || needs_swarm && caddy::has_settings(service)) {
+        return None;
+    }
+    Some(if needs_swarm && caddy::uses_tcp(service) { Usage::SwarmOverTcp } else { Usage::Caddy })
 }
 
 /// The service of the stack that a `tcp://` address in the program's settings names.
@@ -78,11 +86,11 @@ pub(crate) fn socket_proxy<'a>(
     stack.startup.deploy.keys().find(names).map(String::as_str)
 }
 
-/// Whether any service has Traefik's labels under `deploy`.
-fn has_traefik_labels(stack: &Stack) -> bool {
+/// Whether any service has a label with this prefix under `deploy`.
+fn has_deploy_labels(stack: &Stack, prefix: &str) -> bool {
     let services = stack.services.values();
     let labels = services.filter_map(|own| Some(own.swarm.as_ref()?.split_labels(&own.labels).0));
-    labels.flatten().any(|(key, _)| key.starts_with("traefik."))
+    labels.flatten().any(|(key, _)| key.starts_with(prefix))
 }
 
 /// The text is searched and not parsed, because an entrypoint often fills in a template.

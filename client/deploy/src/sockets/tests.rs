@@ -40,6 +40,7 @@ fn situation(service: &Service, usage: Usage) -> SocketContext<'_> {
         project_states_key: false,
         proxy: None,
         is_replay: false,
+        networks: BTreeMap::new(),
     }
 }
 
@@ -181,7 +182,7 @@ fn an_obstacle_is_an_error_unless_a_release_has_no_key() {
 #[test]
 fn a_proxy_that_would_find_no_services_is_refused_unless_it_runs_already() {
     let (stack, mut service) = read(json!({"command": ["--endpoint=tcp://shop_edge:2375"]}));
-    service.overlay_networks.insert("other".into());
+    service.overlay_networks.clear();
     let proxy = socket_proxy(&service, None, &stack);
     let current = Container { version: Some("new".into()), ..Container::default() };
     for usage in [Usage::Caddy, Usage::SwarmOverTcp] {
@@ -206,5 +207,89 @@ fn the_replacement_leaves_no_path_to_dockers_socket() {
         assert_eq!(entries[0]["read_only"], true);
         assert_eq!(entries[1]["target"], "/var/run");
         assert!(socket.require_node("edge", "h2").is_err());
+    }
+}
+
+/// A caddy-docker-proxy with these `settings`, on `shop_default` and the `other` networks.
+fn caddy_service(settings: Value, other: &[&str]) -> Service {
+    let (_, mut service) = read(settings);
+    service.overlay_networks.extend(other.iter().map(ToString::to_string));
+    service
+}
+
+#[test]
+fn caddy_gets_the_swarm_socket_unless_one_network_has_all_that_it_reads() {
+    for (command, other, expected) in [
+        ("docker-proxy", &[][..], "shop_default"),
+        ("docker-proxy", &["other"], SWARM_SOCKET),
+        ("--ingress-networks=shop_default,other", &[], "shop_default"),
+        ("--mode controller --ingress-networks shop_default", &[], "shop_default"),
+        ("--mode controller --ingress-networks other", &[], SWARM_SOCKET),
+    ] {
+        let service = caddy_service(json!({"command": [command]}), other);
+        let choice = situation(&service, Usage::Caddy).choose().expect("a choice");
+        assert_eq!(choice.socket.as_deref(), Some(expected), "{command} {other:?}");
+    }
+}
+
+#[test]
+fn a_caddy_that_outgrows_its_networks_socket_must_choose() {
+    let service = caddy_service(json!({}), &["other"]);
+    let choose = |version: &str| {
+        let snapshot =
+            Snapshot::new(json!({"Config": {"Labels": {MOUNTED_SOCKET: "shop_default"}}}));
+        let old = Container { version: Some(version.into()), snapshot, ..Container::default() };
+        SocketContext { containers: vec![&old], ..situation(&service, Usage::Caddy) }.choose()
+    };
+    assert_eq!(choose("new").expect("a choice").socket.as_deref(), Some("shop_default"));
+    assert!(
+        format!("{:?}", choose("old").expect_err("a refusal")).contains("docker_socket: swarm")
+    );
+}
+
+#[test]
+fn caddys_settings_that_its_socket_cannot_serve_are_refused() {
+    let controller = |name: &str, value: &str| {
+        let environment = json!({"CADDY_DOCKER_MODE": "controller", name: value});
+        json!({"environment": environment, "x-overlayd": {"docker_socket": "default"}})
+    };
+    let prefix = |prefix: &str| json!({"environment": {"CADDY_DOCKER_LABEL_PREFIX": prefix}});
+    for (settings, refusal) in [
+        (controller("CADDY_CONTROLLER_NETWORK", "10.200.200.0/24"), Some("servers")),
+        (controller("CADDY_CONTROLLER_NETWORK", "10.0.0.0/8"), None),
+        (controller("CADDY_INGRESS_NETWORKS", "control"), Some("sites")),
+        (prefix("private"), Some("discovery_labels")),
+        (prefix("public"), None),
+        (prefix("caddy-private"), None),
+    ] {
+        let service = caddy_service(settings.clone(), &["control"]);
+        let known = |subnet: &str| KnownNetwork {
+            subnets: vec![subnet.parse().expect("a subnet")],
+            discovery_labels: ["public".into()].into(),
+        };
+        let networks = BTreeMap::from([
+            ("shop_default".into(), known("10.0.0.0/24")),
+            ("control".into(), known("10.200.200.0/24")),
+        ]);
+        let outcome = SocketContext { networks, ..situation(&service, Usage::Caddy) }.choose();
+        match refusal {
+            Some(word) => assert!(format!("{:?}", outcome.expect_err(word)).contains(word)),
+            None => assert!(outcome.is_ok(), "{settings}"),
+        }
+    }
+}
+
+#[test]
+fn caddy_in_another_image_is_recognised_beside_its_deploy_labels() {
+    for (variable, value, label, expected) in [
+        ("CADDY_INGRESS_NETWORKS", "proxy", "caddy.email", Usage::Caddy),
+        ("CADDY_INGRESS_NETWORKS", "proxy", "team", Usage::Unknown),
+        ("CADDY_DOCKER_SOCKETS", "tcp://socket:2375", "caddy.email", Usage::SwarmOverTcp),
+        ("CADDY_ADMIN", "off", "caddy.email", Usage::Unknown),
+    ] {
+        let (mut stack, service) =
+            read(json!({"environment": {variable: value}, "labels": {label: "x"}}));
+        stack.services.get_mut("edge").expect("it exists").swarm = Some(SwarmService::default());
+        assert_eq!(usage(&service, None, &stack), expected, "{variable} {label}");
     }
 }

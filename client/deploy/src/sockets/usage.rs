@@ -14,7 +14,7 @@ pub(crate) enum Usage {
     SwarmOverTcp,
     /// It reads at most its host's containers.
     Containers,
-    /// It is caddy-docker-proxy, which follows the events of a network's socket.
+    /// It is caddy-docker-proxy, which reads the services and the containers of its networks.
     Caddy,
     /// It changes the Swarm. The text says what to use instead.
     Writes(&'static str),

@@ -71,6 +71,7 @@ fn need(mut service: Service, stack: &Stack, request: &Request) -> Result<(Need,
     });
     let usage = programs::usage(&service, config.as_deref(), stack);
     let situation = SocketContext {
+        networks: BTreeMap::new(),
         proxy: None,
         is_replay: true,
         service: &service,

@@ -118,3 +118,66 @@ fn containers_refer_to_a_stacks_middlewares_by_the_docker_provider() {
     proxy.start(0, "web-1", &[]);
     assert_eq!(proxy.shown()["web-1"].labels[key], "zip@docker,elsewhere@swarm");
 }
+
+#[test]
+fn a_task_has_the_id_and_the_slot_of_its_name_unless_that_is_copied_or_rejected() {
+    const ID: &str = "0123456789abcdef";
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[]);
+    let mut start = |host: usize, slot: u32| {
+        let endpoint = proxy.start(host, &format!("web-{host}"), &[]);
+        proxy.scene.body(endpoint).labels = map(&[(PROJECT, "shop"), (SERVICE, "web")]);
+        proxy.scene.body(endpoint).aliases = [format!("shop_web.{slot}.{ID}")].into();
+        let tasks = proxy.web(SWARM_SOCKET).expect("it is listed").tasks;
+        BTreeMap::from_iter(tasks.into_iter().map(|task| (task.id, task.slot)))
+    };
+    assert_eq!(start(0, 7), [(ID.into(), 7)].into());
+    let with_worker = start(2, 1);
+    assert_eq!((with_worker.len(), with_worker[ID]), (2, 7));
+    let with_copy = start(1, 1);
+    assert!(with_copy.len() == 3 && !with_copy.contains_key(ID), "{with_copy:?}");
+}
+
+#[test]
+fn caddy_reads_a_services_labels_from_containers_only_if_they_need_one() {
+    for (template, is_hidden) in [
+        ("{{upstreams 80}}", true),
+        ("{{.Spec.Labels.port}} .Names", true),
+        ("{{index .Names 0}}", false),
+        ("{{upstreams (lowestExposedPort)}}", false),
+    ] {
+        let mut proxy = Proxy::new();
+        proxy.deploy(&[("caddy", "a.example"), ("caddy.reverse_proxy", template), (PORT, "80")]);
+        proxy.start(0, "web-1", &[]);
+        let container = &proxy.shown()["web-1"];
+        let for_caddy = container.task_labels.as_ref().unwrap_or(&container.labels);
+        assert!(container.labels.contains_key("caddy") && for_caddy.contains_key(PORT));
+        assert_eq!(!for_caddy.contains_key("caddy"), is_hidden, "{template}");
+    }
+}
+
+#[test]
+fn a_networks_socket_shows_the_labels_that_caddys_templates_read() {
+    let mut proxy = Proxy::new();
+    let site = r#"{{.Spec.Labels.hostname}}.{{index .Spec.Labels "app.domain"}} tier"#;
+    let keys = ["app.domain", "host", "hostname", "tier"];
+    proxy.deploy(&[&keys.map(|key| (key, "x"))[..], &[("caddy", site)]].concat());
+    let labels = proxy.web("app").expect("it is listed").labels;
+    assert_eq!(keys.map(|key| labels.contains_key(key)), [true, false, true, false]);
+}
+
+#[test]
+fn only_a_controlled_server_awaits_its_configuration() {
+    for (label, draining, expected) in [
+        ("caddy_controlled_server", false, true),
+        ("caddy_controlled_server", true, false),
+        ("caddy", false, false),
+    ] {
+        let mut proxy = Proxy::new();
+        proxy.deploy(&[(label, "")]);
+        let server = proxy.start(1, "web-1", &[]);
+        proxy.scene.set_health(server, Health::Starting, draining);
+        let task = proxy.web(SWARM_SOCKET).expect("it is listed").tasks.remove(0);
+        assert_eq!((task.is_running, task.should_run()), (false, expected), "{label} {draining}");
+    }
+}

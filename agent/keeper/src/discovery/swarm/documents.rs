@@ -37,7 +37,7 @@ pub(super) fn service(id: &str, service: &Service, labels: &BTreeMap<String, Str
 pub(super) fn task(service_id: &str, service: &Service, task: &Task) -> Value {
     let ports =
         service.ports.iter().filter(|port| task.is_running && port.mode == PublishMode::Host);
-    let attachments = task.attachments.iter().filter(|_| task.is_running).map(|attachment| {
+    let attachments = task.attachments.iter().filter(|_| task.should_run()).map(|attachment| {
         json!({
             "Network": {"ID": attachment.network_id, "Spec": {"Name": attachment.network}},
             "Addresses": [attachment.address],
@@ -50,7 +50,7 @@ pub(super) fn task(service_id: &str, service: &Service, task: &Task) -> Value {
         "Slot": task.slot,
         "Labels": {},
         "Spec": template(service),
-        "DesiredState": state(task),
+        "DesiredState": desired_state(task),
         "Status": {
             "State": state(task),
             "ContainerStatus": {"ContainerID": task.container},
@@ -92,8 +92,12 @@ pub(super) fn node(id: &str, node: &Node, leader: Option<&str>) -> Value {
     document
 }
 
-pub(super) fn state(task: &Task) -> &'static str {
-    if task.is_running { "running" } else { "shutdown" }
+pub(super) fn desired_state(task: &Task) -> &'static str {
+    if task.should_run() { "running" } else { "shutdown" }
+}
+
+fn state(task: &Task) -> &'static str {
+    if task.should_run() && !task.is_running { "starting" } else { desired_state(task) }
 }
 
 pub(super) fn role(node: &Node) -> &'static str {

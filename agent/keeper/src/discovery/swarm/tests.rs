@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::to_bytes;
 use axum::http::Request;
-use keeper_types::discovery::Network;
+use keeper_types::discovery::{Container, Network};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,7 +17,7 @@ use crate::discovery::catalog::Catalog;
 use crate::discovery::pollers::{EXPIRY, MAX_HOLD};
 use crate::discovery::reloads::MAX_RELOAD;
 use crate::discovery::routes::Session;
-use crate::discovery::tests::filtered;
+use crate::discovery::tests::{filtered, values};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -267,4 +267,70 @@ async fn only_traefik_sees_a_stand_in() {
         assert!(client.get("/services/web").await["Spec"]["Labels"][label].is_string());
         assert_eq!(client.running_web().await, tasks);
     }
+}
+
+/// The events that caddy-docker-proxy subscribes to.
+const CADDYS_EVENTS: &str =
+    r#"{"scope":["swarm","local"],"type":["service","container","config","network"]}"#;
+
+#[tokio::test]
+async fn a_client_that_asks_for_services_is_told_of_their_tasks() {
+    let socket = Socket::new(state(2, 2));
+    let mut client = socket.connect("Go-http-client", None);
+    let asked = client.send("GET", &filtered("/events", CADDYS_EVENTS)).await;
+    let unfiltered = client.send("GET", "/events").await;
+    socket.change(state(1, 2));
+    socket.change(Swarm::default());
+    drop(socket);
+    let events = values(asked.into_body()).await;
+    let events = events.iter().map(|event| json!([event["Action"], event["Actor"]["ID"]]));
+    let expected = json!([["update", "web"], ["remove", "db"], ["remove", "web"]]);
+    assert_eq!(Value::from_iter(events), expected);
+    assert!(values(unfiltered.into_body()).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_server_that_awaits_its_configuration_is_starting_and_has_an_address() {
+    let mut swarm = state(0, 2);
+    swarm.services.get_mut("web").expect("it exists").tasks[0].awaits_configuration = true;
+    let mut client = Socket::new(swarm).connect("Go-http-client", None);
+    assert_eq!(client.running_web().await, "web1");
+    let task = client.get("/tasks/web1").await;
+    assert_eq!(task["Status"]["State"], "starting");
+    assert_eq!(task["NetworksAttachments"][0]["Addresses"][0], "10.0.0.1/32");
+}
+
+/// A client in the container `own`, of a socket that has `container` under the ID `aaa…`.
+fn client_beside(socket: &str, container: Container, own: &str) -> Client {
+    let containers = [("a".repeat(64), Arc::new(container))].into();
+    let network = Network { containers, swarm: Arc::new(state(2, 2)), ..Network::default() };
+    let (_, catalog) = watch::channel(Arc::new(Catalog::new(socket, network, None)));
+    let mut peer = Peer::default();
+    peer.container_id = Some(own.into());
+    Client { session: Session::new(catalog, peer), program: "Go-http-client" }
+}
+
+#[tokio::test]
+async fn a_client_finds_its_container_although_the_swarm_socket_has_only_the_short_id() {
+    let own = format!("{:b<64}", "a".repeat(12));
+    let path = format!("/containers/{own}/json");
+    let mut client = client_beside(SWARM_SOCKET, Container::default(), &own);
+    assert_eq!(client.get(&path).await["State"]["Running"], true);
+    let mut client = client_beside("proxy", Container::default(), &own);
+    assert_eq!(client.send("GET", &path).await.status(), 404);
+}
+
+#[tokio::test]
+async fn containers_keep_their_services_labels_until_the_client_reads_the_swarm() {
+    let container = Container {
+        running: true,
+        labels: [("caddy".into(), "shop.example".into())].into(),
+        task_labels: Some([].into()),
+        ..Container::default()
+    };
+    let mut caddy = client_beside("proxy", container, "");
+    assert_eq!(caddy.get("/info").await["Swarm"]["LocalNodeState"], "active");
+    assert_eq!(caddy.get("/containers/json").await[0]["Labels"]["caddy"], "shop.example");
+    assert_eq!(caddy.get("/configs").await, json!([]));
+    assert_eq!(caddy.get("/containers/json").await[0]["Labels"], json!({}));
 }

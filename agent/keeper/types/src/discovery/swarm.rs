@@ -79,10 +79,21 @@ pub struct Task {
     pub node: String,
     /// The replica's number, or 0 in a global service.
     pub slot: u32,
-    /// Whether proxies may send requests to it. Any other task is shown as shut down.
+    /// Whether proxies may send requests to it. Any other task is shown as shut down, unless it
+    /// awaits a configuration.
     pub is_running: bool,
+    /// Whether it is a server that Caddy's controller must configure before it can get requests.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_configuration: bool,
     /// Its address on each network.
     pub attachments: Vec<Attachment>,
+}
+
+impl Task {
+    /// Whether its desired state is `running`. Only such a task shows its addresses.
+    pub fn should_run(&self) -> bool {
+        self.is_running || self.awaits_configuration
+    }
 }
 
 /// An address on a network.

@@ -1,5 +1,6 @@
 //! Unedited Traefik stacks read Swarm's API from the discovery socket.
 
+mod caddy;
 mod comparison;
 
 use std::net::SocketAddr;
@@ -104,6 +105,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&[&needs[..], &[Feature::Recipes]].concat())
             .full_tier(),
         named("the_key_chooses_the_socket", 1, stated_sockets).full_tier(),
+        named("caddys_requests_find_its_sites", 2, caddy::finds_its_sites).full_tier(),
         named("a_traefik_of_the_previous_release_keeps_its_socket", 1, upgrade)
             .needs(&needs)
             .needs_release(Release::Previous),
