@@ -63,6 +63,27 @@ impl<'a> Advice<'a> {
         }
     }
 
+    /// Says how to change a setting that is fixed for the life of a network.
+    pub fn replace_network(self, name: &str) -> String {
+        if self.project.is_empty() {
+            return format!(
+                "create a network with another name and subnet, move the endpoints and services \
+                 to it, and then run `overlayd network rm {name}`"
+            );
+        }
+        let update = self.update_command();
+        let (first, second) = if self.is_deployed() {
+            (format!("`{update}`"), format!("`{update} --prune`"))
+        } else {
+            let both = format!("`{update}` and `docker compose up -d`");
+            (both.clone(), format!("{both} again, and `{update} --prune` last"))
+        };
+        format!(
+            "keep the settings of {name}, add a network with another name and subnet to its \
+             services, and run {first}; then remove {name} from the files, and run {second}"
+        )
+    }
+
     /// Says how to replace the missing replicas and standbys of a deployed project.
     pub fn repair(self) -> String {
         let project = self.project;

@@ -179,7 +179,7 @@ async fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(compaction::blocked(&state, &members));
     members::manager_problems(problems, joined, &state, &members);
     networks::conflict_problems(problems, &state);
-    problems.extend(overlaps.iter().map(networks::overlap_problem));
+    problems.extend(overlaps.iter().map(|overlap| networks::overlap_problem(&state, overlap)));
     problems.extend(networks::problems(&state, &agent.local_node(joined, &state)));
     problems.extend(egress::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(addresses::duplicated(&state, &agent.backends.unreachable.borrow()));

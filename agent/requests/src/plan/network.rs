@@ -130,15 +130,7 @@ impl Planner<'_> {
         }
         let differences = immutable_differences(network, &wanted);
         if !differences.is_empty() {
-            // A network cannot be removed while it has services.
-            let mut hint = match self.state.services_on(network.id).next() {
-                None => format!("overlayd network rm {name}, then repeat this command"),
-                Some(_) => format!(
-                    "restore the settings; or take the whole project down with {}, then deploy or \
-                     apply its files again",
-                    Advice::new(self.state, self.project).remove_command()
-                ),
-            };
+            let mut hint = Advice::new(self.state, self.project).replace_network(name);
             if wanted.ipv6 == Some(false) && network.body.subnet6.is_some() {
                 hint += "; or, to keep the network and resolve its names to IPv4 only, replace `enable_ipv6: false` with `x-overlayd: {ipv4_only_dns: true}`";
             }

@@ -283,6 +283,9 @@ fn a_network_that_is_there_is_used_if_it_is_the_projects_and_the_same() {
     request.networks[0].ipv6 = Some(true);
     let error = refused(&cluster, &request);
     assert_eq!(error.code, "network_differs");
+    assert!(
+        error.hint.as_ref().is_some_and(|hint| hint.contains("add a network with another name"))
+    );
     assert_eq!(
         error.causes,
         ["its subnet is 10.0.0.0/24, not 10.9.0.0/24", "it has no IPv6", "it is not internal"]

@@ -8,6 +8,7 @@ use desired::addresses::families;
 use desired::local::LocalNode;
 use desired::test_networks::is_test_network;
 use gossip::{ClusterState, NetworkId};
+use requests::advice::Advice;
 
 use super::problem::problem;
 use crate::networks::overlap::Overlap;
@@ -97,14 +98,16 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
 }
 
 /// Reports a network that hides underlay addresses.
-pub(super) fn overlap_problem(overlap: &Overlap) -> Problem {
+pub(super) fn overlap_problem(state: &ClusterState, overlap: &Overlap) -> Problem {
     let Overlap { network: name, subnet, hidden } = overlap;
     let message = format!(
         "network {name} ({subnet}) overlaps {hidden}: its hosts and endpoints cannot reach those addresses"
     );
-    let hint = format!(
-        "recreate it with another subnet: overlayd network rm {name}, then overlayd network create {name} --subnet …"
-    );
+    let advice = match state.network_named(name) {
+        Some(network) => Advice::for_network(state, network),
+        None => Advice::new(state, ""),
+    };
+    let hint = advice.replace_network(name);
     problem(ProblemCode::SubnetOverlaps, message, &hint).subject(format!("network/{name}"))
 }
 

@@ -18,6 +18,7 @@ mod listings;
 mod logs;
 mod names;
 mod networks;
+mod new_subnet;
 mod one_offs;
 mod oracle;
 mod placement;
@@ -85,6 +86,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         logs::scenarios,
         names::scenarios,
         networks::scenarios,
+        new_subnet::scenarios,
         placement::scenarios,
         releases::scenarios,
         restart::scenarios,
