@@ -8,7 +8,7 @@
 //! | switch | Moves all traffic to the containers of a new contract at once, with weight rules |
 //! | hold | A weight of 0 for one container, until it is ready; see [`holds`] |
 //! | move | A switch in which the service changes its networks; see [`moves`] |
-//! | standby network | A network that only one version is on, and that gets no traffic |
+//! | standby network | A network that hosts keep programmed, but that ports and DNS do not prefer |
 //! | rolling across networks | A change of networks without a switch; see [`rolling`] |
 //! | switchover | The change of the networks' own settings in a run; see [`switchover`] |
 //! | lists | The restrictions `allow_to`, `allow_from` and `sources` |

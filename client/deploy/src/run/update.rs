@@ -136,7 +136,9 @@ impl<'a> Update<'a> {
 
     /// Whether an interrupted run has switched the definition away from a container's contract.
     pub(super) fn has_left_behind(&self, container: &Container) -> bool {
-        self.transition().is_some_and(|transition| transition.has_left_behind(container))
+        let definitions = self.run.definitions.as_ref();
+        !definitions.is_some_and(|all| all.was_rolling(&self.plan.key))
+            && self.transition().is_some_and(|transition| transition.has_left_behind(container))
     }
 
     /// Whether other services need the containers that an interrupted move has left running.

@@ -69,6 +69,16 @@ fn a_service_joins_a_network_only_with_the_restrictions_of_its_policies() {
 }
 
 #[test]
+fn a_policy_for_an_alias_that_the_new_version_lacks_does_not_count() {
+    with_paused_clock(async {
+        let aliased = with(on(&["a"]), "networks", json!({"a": {"aliases": ["site"]}}));
+        let repeated = Policy { network: "shop_b".into(), ..allow("proxy", "site") };
+        let state = deployed(aliased, vec![allow("proxy", "site"), repeated]).await;
+        assert_refused(&state, Command::Up, &File::new(on(&["b"])), &["on shop_b"]).await;
+    });
+}
+
+#[test]
 fn a_policy_for_another_service_does_not_count() {
     with_paused_clock(async {
         let state = deployed(on(&["a"]), vec![allow("web", "db")]).await;

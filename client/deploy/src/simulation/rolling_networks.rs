@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::execution::{succeeds, up};
+use super::execution::{run, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::Command;
@@ -34,6 +34,37 @@ fn members_keep_their_quorum_on_the_way_to_another_network() {
             assert!(!outcome.output.contains("together"), "{}", outcome.output);
             state = outcome.state;
         }
+    });
+}
+
+#[test]
+fn stack_rollback_keeps_the_quorum_across_either_step() {
+    let steps: [[&[&str]; 2]; 2] = [[&["b"], &["a", "b"]], [&["a", "b"], &["b"]]];
+    with_paused_clock(async {
+        for [old, new] in steps {
+            let previous = File::new(cluster("one", old));
+            let state = deployed(&previous).await;
+            let state =
+                succeeds(&state, Command::Save, &File::new(cluster("one", new))).await.state;
+            let outcome = watched(&state, Command::Rollback(None), &previous).await;
+            assert!(outcome.output.contains("shop is deployed"), "{}", outcome.output);
+        }
+    });
+}
+
+#[test]
+fn a_failed_rerun_of_a_killed_removal_restores_the_old_replicas() {
+    with_paused_clock(async {
+        let state = up(&State::new(), on_networks(web("one"), &["a", "b"])).await.state;
+        let next = with_failure(on_networks(web("two"), &["b"]));
+        let steps = up(&state, next.clone()).await.steps;
+        let step = steps.iter().position(|(name, _)| name.contains(": Start "));
+        let death = Some((step.expect("a start") - 1, Fault::Death));
+        let killed = run(&state, Command::Up, &File::new(next.clone()), death).await;
+        let rerun = up(&killed.state, next).await;
+        assert!(rerun.violations.is_empty(), "{:?}", rerun.violations);
+        let replicas = rerun.state.containers_of("web");
+        assert!(replicas.iter().all(|(_, own)| own.page() == "one"), "{}", rerun.output);
     });
 }
 

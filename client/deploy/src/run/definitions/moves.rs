@@ -68,6 +68,12 @@ impl Definitions<'_> {
         })
     }
 
+    /// Whether an interrupted run has left containers of other networks that still get traffic.
+    pub(in crate::run) fn was_rolling(&self, key: &str) -> bool {
+        self.moves.overlapping.contains(&ServiceName::new(key))
+            && self.saved.get(key).and_then(switch_rule).is_none()
+    }
+
     /// Lets the next definition of a service drop the standby networks of an interrupted move.
     pub(in crate::run) fn end_move(&self, key: &str) {
         self.moves.ended.borrow_mut().insert(ServiceName::new(key));

@@ -119,12 +119,13 @@ impl<'a> Move<'a> {
         let old = self.attached(self.old);
         let settings = Vec::from_iter(old.iter().copied().filter(|network| network.isolated));
         let policies = self.policies_on(&old, Kind::Clients);
-        let stays_closed = |network: &'a NetworkRequest| {
-            let kept = self.policies_on(&[network], Kind::Clients);
+        if settings.is_empty() && policies.is_empty() {
+            return Vec::new();
+        }
+        let stays_closed = |network: &NetworkRequest| {
             network.isolated
                 || self.new.allow_from.is_some() && !is_physical(network)
-                || kept.iter().any(|policy| self.is_whole_target(policy))
-                || settings.is_empty() && policies.iter().all(|lost| self.repeats(&kept, lost))
+                || !self.kept_on(&[network], Kind::Clients).is_empty()
         };
         let mut openings = Vec::new();
         for network in self.attached(self.new) {
@@ -140,22 +141,20 @@ impl<'a> Move<'a> {
     /// An outbound list on any network restricts the whole container.
     fn lost_destinations(&self) -> Option<Opening<'a>> {
         let [old, new] = [self.old, self.new].map(|version| self.attached(version));
-        let kept = self.policies_on(&new, Kind::Destinations);
         if self.new.allow_to.is_some()
             || new.iter().any(|network| network.allow_to.is_some())
-            || kept.iter().any(|policy| self.is_whole_target(policy))
+            || !self.kept_on(&new, Kind::Destinations).is_empty()
         {
             return None;
         }
-        let mut policies = self.policies_on(&old, Kind::Destinations);
-        policies.retain(|lost| !self.repeats(&kept, lost));
+        let policies = self.policies_on(&old, Kind::Destinations);
         let settings = old.into_iter().filter(|network| network.allow_to.is_some()).collect();
         self.opening(Kind::Destinations, settings, policies)
     }
 
     /// A source list on any network restricts the ports that it names.
     fn lost_sources(&self) -> Option<Opening<'a>> {
-        let kept = self.policies_on(&self.attached(self.new), Kind::Sources);
+        let kept = self.kept_on(&self.attached(self.new), Kind::Sources);
         let loses_list = |port: &PortRequest, lost: &Policy| {
             let has_own = port.sources.is_some() || self.new.sources.is_some();
             covers(lost, port) && !has_own && !kept.iter().any(|policy| covers(policy, port))
@@ -172,7 +171,9 @@ impl<'a> Move<'a> {
         settings: Vec<&'a NetworkRequest>,
         policies: Vec<&'a Policy>,
     ) -> Option<Opening<'a>> {
-        let network = self.attached(self.new).into_iter().min_by_key(|own| is_physical(own))?;
+        // One physical network rules out an outbound list, so the remedy must name that one.
+        let is_preferred = |own: &&NetworkRequest| is_physical(own) == (kind == Kind::Destinations);
+        let network = self.attached(self.new).into_iter().max_by_key(is_preferred)?;
         let is_lost = !settings.is_empty() || !policies.is_empty();
         is_lost.then_some(Opening { kind, network, settings, policies })
     }
@@ -186,22 +187,26 @@ impl<'a> Move<'a> {
         let applies = |policy: &&Policy| {
             Kind::for_policy(policy) == kind
                 && networks.iter().any(|network| network.name.eq_ignore_ascii_case(&policy.network))
-                && (self.is_whole_target(policy) || self.has_target(policy))
+                && (self.is_whole_target(policy, self.old)
+                    || self.is_whole_target(policy, self.new)
+                    || self.has_target(policy))
         };
         self.policies.iter().filter(applies).collect()
     }
 
-    /// Whether one of the `kept` policies restricts the containers that `lost` does.
-    fn repeats(&self, kept: &[&Policy], lost: &Policy) -> bool {
-        kept.iter().any(|policy| self.is_whole_target(policy) || target(policy) == target(lost))
+    /// The policies of these networks that restrict every container of the new version.
+    fn kept_on(&self, networks: &[&NetworkRequest], kind: Kind) -> Vec<&'a Policy> {
+        let mut policies = self.policies_on(networks, kind);
+        policies.retain(|policy| self.is_whole_target(policy, self.new));
+        policies
     }
 
-    /// Whether a policy restricts every container of the service on its network.
-    fn is_whole_target(&self, policy: &Policy) -> bool {
+    /// Whether a policy restricts every container of a `version` on its network.
+    fn is_whole_target(&self, policy: &Policy, version: &ServiceRequest) -> bool {
         match target(policy).parse() {
             Ok(Party::Everyone) => true,
             Ok(Party::Named(name)) => {
-                let attachments = self.old.networks.iter().chain(&self.new.networks);
+                let attachments = version.networks.iter();
                 let attachments = attachments
                     .filter(|(network, _)| network.eq_ignore_ascii_case(&policy.network));
                 let aliases = attachments.flat_map(|(_, attachment)| &attachment.aliases);

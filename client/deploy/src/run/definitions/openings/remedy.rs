@@ -42,7 +42,9 @@ impl<'a> Remedy<'a> {
     pub(super) fn add(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
         let name = &opening.network.name;
         if is_physical(opening.network) {
-            self.caveats.insert(format!("physical network {name} cannot have restrictions"));
+            self.caveats.insert(format!(
+                "leave out {name}, because a physical network has no restrictions"
+            ));
             return;
         }
         let mut networks = self.input.stack.networks.iter();
@@ -52,6 +54,9 @@ impl<'a> Remedy<'a> {
             self.add_keys(moved, opening);
             if opening.kind == Kind::Clients && !opening.settings.is_empty() {
                 self.isolated.extend(own.map(|(key, _)| key.as_str()));
+                self.caveats.insert(format!(
+                    "`isolated` denies every client on {name} that no `allow_from` or policy allows"
+                ));
             }
         } else if self.created.contains(name) {
             let caveat = format!(
@@ -115,11 +120,13 @@ impl<'a> Remedy<'a> {
             self.policies.insert(command);
         };
         for policy in &opening.policies {
-            let server = with_ports(&policy.to, policy);
+            // The new containers may lack any other name or label that the policy has.
+            let party = if target(policy) == "*" { "*" } else { moved.new.name.as_str() };
+            let server = with_ports(party, policy);
             match opening.kind {
                 Kind::Clients => add("allow", &policy.from, vec![&server]),
                 Kind::Destinations => {
-                    add("allow-to", target(policy), policy.allow_to.iter().flatten().collect());
+                    add("allow-to", party, policy.allow_to.iter().flatten().collect());
                 }
                 Kind::Sources => add("sources", &server, policy.sources.iter().flatten().collect()),
             }
