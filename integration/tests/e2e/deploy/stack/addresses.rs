@@ -76,6 +76,7 @@ fn keeps_addresses(fleet: &Fleet<'_>) -> Result<()> {
 
     let engine = &fleet.engines[1];
     let address = withstands_competitors(fleet, engine)?;
+    fleet.stack_deploy(&stack("three", "stop-first"), &[])?.ok()?;
     are_kept("a prune")?;
 
     fleet.engines.iter().try_for_each(|engine| fleet.lab.power_off(engine))?;
@@ -90,31 +91,27 @@ fn keeps_addresses(fleet: &Fleet<'_>) -> Result<()> {
     fleet.lab.converged()?;
     fleet.overlayd(1, &["service", "scale", "shop_db=0"])?.ok()?;
     is_reserved(engine, &address, false)?;
-    fleet.engines[0].docker(&run_with(&address))?;
+    eventually("another host gets the address", RUN, || {
+        fleet.engines[0].docker(&run_with(&address))
+    })?;
     fleet.overlayd(1, &["stack", "rm", "shop"])?.ok()?;
     fleet.engines.iter().try_for_each(|engine| is_reserved(engine, "shop", false))
 }
 
 /// Stops and prunes a replica, while others try to get its address. Returns that address.
 fn withstands_competitors(fleet: &Fleet<'_>, engine: &Engine<'_>) -> Result<String> {
-    let container = || fleet.containers("db")?[1].pop().context("h2 has no container of db");
     let address_of = |id: &str| -> Result<String> {
         let format = "{{.NetworkSettings.Networks.shop_back.IPAddress}}";
         Ok(engine.docker(&["inspect", "-f", format, id])?.trim().to_owned())
     };
-    let stopped = container()?;
+    let stopped = fleet.containers("db")?[1].pop().context("h2 has no container of db")?;
     let address = address_of(&stopped)?;
     engine.docker(&["stop", &stopped])?;
     // A new agent has no quarantine.
     engine.host.kill_agent()?;
     engine.docker(&["container", "prune", "--force"])?;
     engine.host.start_agent(&[])?;
-    let copy = eventually("the agent recreates the container", RUN, || {
-        let copy = container()?;
-        let name = engine.docker(&["inspect", "-f", "{{.Name}}", &copy])?;
-        ensure!(name.trim().ends_with(|last: char| last.is_ascii_digit()), "{name} is incomplete");
-        Ok(copy)
-    })?;
+    fleet.lab.converged()?;
 
     let other =
         engine.docker(&["run", "-d", "--network", "shop_back", "image", "sleep", "3600"])?;
@@ -125,7 +122,6 @@ fn withstands_competitors(fleet: &Fleet<'_>, engine: &Engine<'_>) -> Result<Stri
     fleet.engines[0].refusal(&run_with(&address))?;
     let run = ["run", "--network", "shop_back", "--ip", &address, "--", "true"];
     engine.host.overlayd(&run)?.explains(125, &["by a replica of shop_db"])?;
-    engine.docker(&["start", &copy])?;
     Ok(address)
 }
 
