@@ -1,6 +1,7 @@
 //! A container of this host, and what its labels permit an agent to do.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use api::compose::{
@@ -25,6 +26,8 @@ pub struct Container {
     pub status: Status,
     /// The names of its networks.
     pub networks: BTreeSet<String>,
+    /// The addresses that it requests on them.
+    pub static_addresses: BTreeSet<IpAddr>,
     /// The IDs of the containers whose namespaces it uses. It need only be set for a saved container.
     pub namespace_owners: BTreeSet<String>,
     /// Whether it can write to a volume or a bind mount.

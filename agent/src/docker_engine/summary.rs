@@ -1,5 +1,7 @@
 //! Reads Docker's descriptions of containers.
 
+use std::net::IpAddr;
+
 use api::compose::RECREATED_FROM;
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, RestartPolicyNameEnum,
@@ -13,6 +15,14 @@ use super::Startup;
 pub(crate) fn name(container: &ContainerSummary) -> &str {
     let mut names = container.names.iter().flatten().map(|name| name.trim_start_matches('/'));
     names.find(|name| !name.contains('/')).unwrap_or_default()
+}
+
+/// The addresses that a container requests on its networks.
+pub(crate) fn static_addresses(container: &ContainerSummary) -> impl Iterator<Item = IpAddr> {
+    let networks = container.network_settings.iter().flat_map(|settings| &settings.networks);
+    let configs = networks.flatten().flat_map(|(_, endpoint)| &endpoint.ipam_config);
+    let stated = configs.flat_map(|config| [&config.ipv4_address, &config.ipv6_address]);
+    stated.filter_map(|text| text.as_ref()?.parse().ok())
 }
 
 /// Parses a `docker ps` status such as `Up 2 minutes (unhealthy)`. A paused container is unhealthy.

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use api::compose::{PROJECT, SERVICE};
 use api::error::Failure;
-use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptions;
 use codes::ErrorCode;
 use gossip::Network;
@@ -49,7 +48,8 @@ async fn other_requester(
     let containers = docker.list_containers(Some(all)).await.ok()?;
     let others = containers.iter().filter(|container| {
         let label = |key| container.labels.as_ref()?.get(key);
-        has_static_address(container, address) && !holder.is_service(label(PROJECT), label(SERVICE))
+        summary::static_addresses(container).any(|stated| stated == address)
+            && !holder.is_service(label(PROJECT), label(SERVICE))
     });
     let others: BTreeSet<_> = others.map(summary::name).collect();
     if others.is_empty() {
@@ -57,11 +57,4 @@ async fn other_requester(
     }
     let network = docker_id(agent, network.id)?;
     Requesters::default().find(&docker, &network, |name| others.contains(name)).await.ok()?
-}
-
-fn has_static_address(container: &ContainerSummary, address: IpAddr) -> bool {
-    let networks = container.network_settings.iter().flat_map(|settings| &settings.networks);
-    let configs = networks.flatten().flat_map(|(_, endpoint)| &endpoint.ipam_config);
-    let mut stated = configs.flat_map(|config| [&config.ipv4_address, &config.ipv6_address]);
-    stated.any(|text| text.as_ref().is_some_and(|text| text.parse() == Ok(address)))
 }

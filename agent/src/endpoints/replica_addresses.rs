@@ -14,7 +14,8 @@ use api::error::Failure;
 use api::types::{ReplicaAddressRequest, ReplicaAddresses};
 use bollard::ClientVersion;
 use codes::ErrorCode;
-use desired::addresses::families;
+use desired::addresses::{families, stated_vips};
+use desired::local::PersistentState;
 use gossip::{ClusterState, Network, NodeId, Tag};
 use ipnet::IpNet;
 use keeper::docker::half;
@@ -71,7 +72,7 @@ pub(crate) async fn reserve(
     let mut reserved = ReplicaAddresses::default();
     for id in &request.networks {
         let network = find_network(&state, id)?;
-        if !accepts_static_addresses(agent, network).await {
+        if !accepts_static_addresses(agent, network).await? {
             continue;
         }
         let mut addresses = Vec::new();
@@ -95,20 +96,21 @@ fn holder(request: &ReplicaAddressRequest) -> Result<Holder, Failure> {
 
 /// Whether this host's Docker is certain to accept static addresses on a network. Before version
 /// 29.2, it may refuse them if a user has created the network there without `--subnet`.
-async fn accepts_static_addresses(agent: &Agent, network: &Network) -> bool {
+async fn accepts_static_addresses(agent: &Agent, network: &Network) -> Result<bool, Failure> {
     let local = agent.local.state();
     let is_of_user = |id: &&String| half(id) == Some(network.body.nonce);
-    let Some(id) = local.docker_networks.keys().find(is_of_user) else { return true };
-    let Some(docker) = agent.docker.client.borrow().clone() else { return false };
+    let Some(id) = local.docker_networks.keys().find(is_of_user) else { return Ok(true) };
+    let unreachable = || Failure::unavailable(ErrorCode::Unreachable, "Docker does not respond");
+    let docker = agent.docker.client.borrow().clone().ok_or_else(unreachable)?;
     if docker.client_version() >= ANY_SUBNET_API {
-        return true;
+        return Ok(true);
     }
     let Ok(Ok(details)) = timeout(DOCKER_TIMEOUT, docker.inspect_network(id, None)).await else {
-        return false;
+        return Err(unreachable());
     };
     // Docker shows the gateway of each subnet that it did not get from the user.
     let pools = details.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
-    pools.iter().all(|pool| pool.gateway.as_ref().is_none_or(String::is_empty))
+    Ok(pools.iter().all(|pool| pool.gateway.as_ref().is_none_or(String::is_empty)))
 }
 
 /// A replica's need for an address in one subnet.
@@ -141,7 +143,9 @@ impl Demand<'_> {
             let is_v6 = Some(self.subnet.addr().is_ipv6());
             last_addresses::take(agent, joined, self.network, &claim, is_v6, None).await
         };
-        let taken = match self.choose(&joined.state(), joined.id, &store.holders()) {
+        let choice =
+            self.choose(&joined.state(), joined.id, &agent.local.state(), &store.holders());
+        let taken = match choice {
             Choice::Keep(address) => return insert(address),
             Choice::Prefer(address) => match take(&[address]).await {
                 Ok(taken) => taken,
@@ -156,7 +160,13 @@ impl Demand<'_> {
         })
     }
 
-    fn choose(&self, state: &ClusterState, node: NodeId, holders: &Holders) -> Choice {
+    fn choose(
+        &self,
+        state: &ClusterState,
+        node: NodeId,
+        local: &PersistentState,
+        holders: &Holders,
+    ) -> Choice {
         let is_own = |address: &&IpAddr| holders.get(address).is_none_or(|its| its == self.holder);
         let mut known = self.previous.iter().chain(holders.keys()).filter(is_own);
         let Some(&address) = known.find(|address| self.subnet.contains(*address)) else {
@@ -166,7 +176,7 @@ impl Demand<'_> {
         let mut users = state.endpoints.with(Tag::Address(self.network.id, address));
         let is_kept = match users.find(|endpoint| endpoint.node == node) {
             // The endpoint of a container that has just restarted has no name and no labels yet.
-            Some(user) if user.body.name.is_none() => true,
+            Some(user) if user.body.name.is_none() => local.engines.contains_key(&user.body.id),
             Some(user) => {
                 let labels = &user.body.labels;
                 self.holder.is_service(labels.get(PROJECT), labels.get(SERVICE))
@@ -174,7 +184,8 @@ impl Demand<'_> {
             // On a physical network, a machine outside the cluster may have taken it.
             None => holders.contains_key(&address) && !self.network.body.is_physical(),
         };
-        if is_owned && is_kept { Choice::Keep(address) } else { Choice::Prefer(address) }
+        let is_vip = stated_vips(state, self.network.id).any(|(_, vip)| vip == address);
+        if is_owned && is_kept && !is_vip { Choice::Keep(address) } else { Choice::Prefer(address) }
     }
 }
 
@@ -213,7 +224,7 @@ mod tests {
             subnet: "10.0.0.0/24".parse().expect("a subnet"),
             previous: &previous.iter().copied().collect(),
         };
-        demand.choose(&cluster.state, cluster.node(0), &holders.into())
+        demand.choose(&cluster.state, cluster.node(0), &PersistentState::default(), &holders.into())
     }
 
     #[test]
@@ -232,6 +243,10 @@ mod tests {
         assert_eq!(choose(&cluster, "3", &[ip(13)]), Choice::Prefer(ip(13)), "not reserved");
         cluster.endpoint(0, app, "web", "10.0.0.11");
         assert_eq!(choose(&cluster, "1", &[]), Choice::Prefer(ip(11)), "web has it");
+        let mut with_vip = Cluster::new(1);
+        let other = with_vip.network(0, "app", "10.0.0.0/24");
+        with_vip.service(0, other, "web", "10.0.0.11");
+        assert_eq!(choose(&with_vip, "1", &[]), Choice::Prefer(ip(11)), "a VIP has it");
         cluster.grant(0, 1, app, (12, 12));
         assert_eq!(choose(&cluster, "2", &[]), Choice::Prefer(ip(12)), "another node owns it");
     }

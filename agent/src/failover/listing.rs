@@ -134,6 +134,7 @@ pub(super) async fn list(docker: &Docker) -> Result<Vec<Container>, Error> {
 
 fn container(summary: ContainerSummary) -> Container {
     let name = summary::name(&summary).to_owned();
+    let static_addresses = summary::static_addresses(&summary).collect();
     let health = summary.status.as_deref().and_then(summary::health);
     let is_relevant = |key: &str| key.starts_with(PREFIX) || key.contains("overlayd.");
     let networks = summary.network_settings.and_then(|settings| settings.networks);
@@ -151,6 +152,7 @@ fn container(summary: ContainerSummary) -> Container {
             _ => Status::Stopped,
         },
         networks: networks.into_iter().flatten().map(|(name, _)| name).collect(),
+        static_addresses,
         has_writable_mount: summary.mounts.iter().flatten().any(is_writable),
         is_unhealthy: health == Some(Health::Unhealthy) && summary.state != Some(State::PAUSED),
         ..Container::default()

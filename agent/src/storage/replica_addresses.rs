@@ -71,6 +71,10 @@ impl ReplicaAddressStore {
         self.entries.lock().holders.clone()
     }
 
+    pub(crate) fn holder(&self, address: IpAddr) -> Option<Holder> {
+        self.entries.lock().holders.get(&address).cloned()
+    }
+
     /// Reserves an address for a container that is about to be created.
     ///
     /// # Errors
@@ -91,19 +95,12 @@ impl ReplicaAddressStore {
     /// The file cannot be written. Nothing has changed.
     pub(crate) fn reconcile(
         &self,
-        mut of_containers: Holders,
+        of_containers: Holders,
         is_expected: impl Fn(&Holder) -> bool,
     ) -> io::Result<()> {
         let mut entries = self.entries.lock();
-        entries.requested.retain(|address, since| {
-            since.elapsed() < CREATION_TIMEOUT && !of_containers.contains_key(address)
-        });
-        for (address, holder) in &entries.holders {
-            if entries.requested.contains_key(address) || is_expected(holder) {
-                of_containers.entry(*address).or_insert_with(|| holder.clone());
-            }
-        }
-        self.replace(&mut entries, of_containers)
+        let holders = entries.retained(of_containers, is_expected, Instant::now());
+        self.replace(&mut entries, holders)
     }
 
     fn replace(&self, entries: &mut Entries, holders: Holders) -> io::Result<()> {
@@ -116,9 +113,56 @@ impl ReplicaAddressStore {
     }
 }
 
+impl Entries {
+    /// The reservations after [`ReplicaAddressStore::reconcile`].
+    fn retained(
+        &mut self,
+        mut of_containers: Holders,
+        is_expected: impl Fn(&Holder) -> bool,
+        now: Instant,
+    ) -> Holders {
+        self.requested.retain(|address, since| {
+            now < *since + CREATION_TIMEOUT && !of_containers.contains_key(address)
+        });
+        for (address, holder) in &self.holders {
+            let is_needed =
+                of_containers.contains_key(address) || self.requested.contains_key(address);
+            if is_needed || is_expected(holder) {
+                // The stored holder wins over a label.
+                of_containers.insert(*address, holder.clone());
+            }
+        }
+        of_containers
+    }
+}
+
 fn service_names(holders: &Holders) -> BTreeMap<IpAddr, String> {
     holders.iter().map(|(address, holder)| (*address, holder.service_name())).collect()
 }
 
 /// How long a requested address waits for its container, or for a record that expects one.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_stays_for_its_container_a_recent_request_or_an_expected_replica() {
+        let holder = Holder { project: "shop".into(), service: "db".into(), replica: "1".into() };
+        let address = IpAddr::from([10, 0, 0, 2]);
+        let one = Holders::from([(address, holder)]);
+        let none = Holders::new;
+        let now = Instant::now();
+        let requested = || Entries { holders: one.clone(), requested: [(address, now)].into() };
+
+        assert_eq!(requested().retained(none(), |_| false, now), one);
+        assert_eq!(requested().retained(none(), |_| false, now + CREATION_TIMEOUT), none());
+        assert_eq!(requested().retained(none(), |_| true, now + CREATION_TIMEOUT), one);
+
+        let mut entries = requested();
+        assert_eq!(entries.retained(one.clone(), |_| false, now), one);
+        assert_eq!(entries.retained(none(), |_| false, now), none(), "its container is gone");
+        assert_eq!(Entries::default().retained(one.clone(), |_| false, now), one, "a lost file");
+    }
+}

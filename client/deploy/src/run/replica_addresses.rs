@@ -34,9 +34,11 @@ impl<'a> NewReplica<'a> {
         let node = &self.node.name;
         let key = &self.service.key;
         let agent = run.cluster.agent;
+        // An existing reservation is never given up for an agent that cannot renew it.
+        let is_optional = self.predecessor().is_none_or(|old| old.label(ADDRESS_HOLDER).is_none());
         let reserved = match run.cluster.retry(|| agent.reserve_addresses(node, &request)).await {
             Ok(reserved) => reserved,
-            Err(failure) if UNSUPPORTED.iter().any(|code| failure.code == *code) => {
+            Err(failure) if is_optional && UNSUPPORTED.iter().any(|code| failure.code == *code) => {
                 run.output.notice(&format!(
                     "the address of {key} on {node} can change; upgrade all agents to reserve it \
                      at the next update"
@@ -88,7 +90,8 @@ impl<'a> NewReplica<'a> {
         let is_alone = self.plan.after.nodes.get(&self.node.name) == Some(&1);
         let preferred = (inherited.map(str::to_owned))
             .or(self.slot.map(|slot| slot.to_string()))
-            .or(is_alone.then(|| ONLY_REPLICA.to_owned()));
+            .or(is_alone.then(|| ONLY_REPLICA.to_owned()))
+            .or(self.predecessor().map(Container::short_id));
         preferred.filter(|holder| !self.is_in_use(holder)).unwrap_or_else(|| self.tag.to_owned())
     }
 
