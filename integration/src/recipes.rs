@@ -31,13 +31,18 @@ pub fn read_guide(name: &str) -> Result<String> {
     read_page(&format!("docs/guides/{name}"))
 }
 
+/// The contents of a page's code blocks in `language`.
+pub fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    let blocks = page.split("```").skip(1).step_by(2);
+    blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+}
+
 /// The content of a page's first code block in `language`.
 ///
 /// # Errors
 /// There is none.
 pub fn code_block<'a>(page: &'a str, language: &str) -> Result<&'a str> {
-    let mut blocks = page.split("```").skip(1).step_by(2);
-    let block = blocks.find_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
+    let block = code_blocks(page, language).first().copied();
     block.with_context(|| format!("the page has no {language} block"))
 }
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use integration::recipes::read_guide;
+use integration::recipes::{code_blocks, read_guide};
 use integration::{Feature, Finished, Host, Lab, Laptop, Scenario, eventually};
 
 use super::team::shell;
@@ -40,13 +40,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![scenario("stack::the_database_guide_loses_no_row", 4, follow).needs(&all).full_tier()]
 }
 
-fn blocks<'a>(guide: &'a str, language: &str) -> Vec<&'a str> {
-    guide
-        .split("```")
-        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
-        .collect()
-}
-
 fn run_as(laptop: &Laptop<'_>, user: &str, script: &str) -> Result<Finished> {
     let mut command = laptop.command("sh");
     command.env("OVERLAYD_HOST", format!("ssh://{user}@192.0.2.1"));
@@ -60,7 +53,7 @@ fn run_as(laptop: &Laptop<'_>, user: &str, script: &str) -> Result<Finished> {
 
 /// Checks the units, and returns the command that systemd would run.
 fn dump_command(host: &Host, guide: &str) -> Result<String> {
-    let [service, timer] = blocks(guide, "ini")[..] else { bail!("expected two units") };
+    let [service, timer] = code_blocks(guide, "ini")[..] else { bail!("expected two units") };
     write(host, "shop-dump.service", service)?;
     write(host, "shop-dump.timer", timer)?;
     let findings =
@@ -73,7 +66,7 @@ fn dump_command(host: &Host, guide: &str) -> Result<String> {
 fn follow(lab: &Lab) -> Result<()> {
     let guide = read_guide("run-a-database.md")?;
     let [deploy, migrate, roll_back, restore, relocate, retire, new_password] =
-        blocks(&guide, "sh")[..]
+        code_blocks(&guide, "sh")[..]
     else {
         bail!("expected seven scripts")
     };
@@ -85,7 +78,7 @@ fn follow(lab: &Lab) -> Result<()> {
     write(manager, "app.py", include_str!("../../soak/app.py"))?;
     shell(manager, include_str!("database_guide/images.sh"))?.ok()?;
     let laptop = Laptop::new(lab)?;
-    laptop.write("stack.yml", blocks(&guide, "yaml")[0])?;
+    laptop.write("stack.yml", code_blocks(&guide, "yaml")[0])?;
     laptop.write("lab.yml", OVERRIDE)?;
     let pipeline = |script: &str| run_as(&laptop, "ovt-ci", script);
     let operator = |script: &str| run_as(&laptop, "ovt-ops", script)?.ok();
@@ -108,7 +101,7 @@ fn follow(lab: &Lab) -> Result<()> {
     ensure!(refused.code == 1 && refused.stdout.contains("volume move shop_data"), "{refused}");
     load.allow_failures();
     let moved = operator(relocate)?;
-    ensure!(moved.ends_with(blocks(&guide, "text")[0]), "{moved}");
+    ensure!(moved.ends_with(code_blocks(&guide, "text")[0]), "{moved}");
     load.forbid_failures();
     operator(retire)?;
     ensure!(fleet.engines[2].docker(&["ps", "-aq"])?.is_empty());
