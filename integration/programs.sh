@@ -45,6 +45,7 @@ if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     # Servers of the guides and the replicated services.
     need haproxy haproxy
     need etcd etcd-server
+    need etcdctl etcd-client
     # Issues certificates.
     need pebble pebble
     need openssl openssl

@@ -42,6 +42,8 @@ pub enum Feature {
     Traefik,
     /// Pebble, an ACME server for tests, and OpenSSL.
     Pebble,
+    /// etcd and its client.
+    Etcd,
     /// C compilers for glibc and for musl.
     Compilers,
     /// OpenSSH's client, and its server as `integration/sshd.sh` unpacks it.
@@ -114,6 +116,7 @@ impl fmt::Display for Feature {
             Self::CurrentDocker => "current-docker",
             Self::Traefik => "traefik",
             Self::Pebble => "pebble",
+            Self::Etcd => "etcd",
             Self::Compilers => "compilers",
             Self::Ssh => "ssh",
             Self::Recipes => "recipes",
@@ -222,6 +225,7 @@ fn probe() -> BTreeMap<Feature, String> {
         (Feature::Docker, DOCKER),
         (Feature::Ssh, SSH),
         (Feature::Pebble, PEBBLE),
+        (Feature::Etcd, ETCD),
         (Feature::Compilers, COMPILERS),
         (Feature::Recipes, RECIPES),
         (Feature::Packages, PACKAGES),
@@ -359,6 +363,8 @@ const DOCKER: &[&str] = &[
 const SSH: &[&str] = &["/usr/bin/ssh", "flock", "pivot_root", "setpriv", "ssh-keygen"];
 
 const PEBBLE: &[&str] = &["openssl", "pebble", "pebble-challtestsrv"];
+
+const ETCD: &[&str] = &["etcd", "etcdctl"];
 
 const COMPILERS: &[&str] = &["gcc", "musl-gcc"];
 

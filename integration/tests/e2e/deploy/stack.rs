@@ -2,6 +2,7 @@
 
 mod access;
 mod addresses;
+mod clustered_guide;
 mod data;
 mod database_guide;
 mod dead_host;
@@ -69,6 +70,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let modules: &[fn() -> Vec<Scenario>] = &[
         access::scenarios,
         addresses::scenarios,
+        clustered_guide::scenarios,
         data::scenarios,
         database_guide::scenarios,
         dead_host::scenarios,
