@@ -235,7 +235,7 @@ pub(crate) fn check_update(
         |why: &str| Failure::conflict(ErrorCode::NetworkDiffers, format!("network {name} {why}"));
     match (network.is_encrypted(), request.encrypted) {
         (true, Some(false)) => Err(refusal("is encrypted, which cannot be undone")
-            .hint("create another network without encryption")),
+            .hint(requests::advice::Advice::for_network(state, network).replace_network(name))),
         (false, Some(true)) if network.body.is_physical() => {
             Err(refusal("cannot be encrypted, because its frames are not tunnelled")
                 .hint("use an overlay network"))

@@ -130,7 +130,14 @@ impl Planner<'_> {
         }
         let differences = immutable_differences(network, &wanted);
         if !differences.is_empty() {
-            let mut hint = Advice::new(self.state, self.project).replace_network(name);
+            let advice = Advice::new(self.state, self.project);
+            // A physical network has its LAN's subnet, which no second network can have.
+            let mut hint = if network.body.is_physical() {
+                let remove = advice.remove_command();
+                format!("restore the settings; or run `{remove}`, and then repeat this command")
+            } else {
+                advice.replace_network(name)
+            };
             if wanted.ipv6 == Some(false) && network.body.subnet6.is_some() {
                 hint += "; or, to keep the network and resolve its names to IPv4 only, replace `enable_ipv6: false` with `x-overlayd: {ipv4_only_dns: true}`";
             }

@@ -6,6 +6,7 @@ use api::types::Problem;
 use codes::ProblemCode;
 use desired::addresses::{Rings, Space, address_of, stated_vips};
 use gossip::{ClusterState, Network, NodeId};
+use requests::advice::Advice;
 
 use super::problem::problem;
 
@@ -22,10 +23,10 @@ pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
                 let message = format!(
                     "network {name} uses {usage} addresses in {subnet}: when none is free, new endpoints and services fail"
                 );
-                let hint =
-                    "remove unused endpoints, or recreate the network with a larger --subnet";
+                let replace = Advice::for_network(state, network).replace_network(name);
+                let hint = format!("remove unused endpoints; or, for a larger subnet, {replace}");
                 problems.push(
-                    problem(ProblemCode::PoolFull, message, hint)
+                    problem(ProblemCode::PoolFull, message, &hint)
                         .subject(format!("network/{name}")),
                 );
             }
