@@ -55,10 +55,16 @@ impl DomainSnapshot {
             let zone = Zone { origin: origin.clone(), domain: domain.clone(), keys };
             catalog.upsert(origin, vec![Arc::new(zone)]);
         }
-        let took = begun.elapsed();
-        let until = if took < SHORT { begun } else { begun + took * SHARE };
+        let until = begun + reuse_time(zones, begun.elapsed());
         Self { serial, until, domain, keys, catalog }
     }
+}
+
+/// How long a snapshot is used after a change, if it `took` that long to build. The size decides
+/// whether it is reused at all, because a busy host can delay the smallest build.
+fn reuse_time(zones: &Zones, took: Duration) -> Duration {
+    let names: usize = zones.networks.values().map(|zone| zone.names.len()).sum();
+    if names < MANY_NAMES { Duration::ZERO } else { took * SHARE }
 }
 
 /// A zone of the domain.
@@ -170,7 +176,23 @@ impl ZoneHandler for Zone {
     }
 }
 
-/// A snapshot that builds faster than this is rebuilt after every change.
-const SHORT: Duration = Duration::from_millis(10);
-/// A slower snapshot is reused for this multiple of its build time.
+/// A snapshot with fewer names is rebuilt after every change.
+const MANY_NAMES: usize = 1000;
+/// A larger snapshot is reused for this multiple of its build time.
 const SHARE: u32 = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_snapshot_outlasts_a_change() {
+        let took = Duration::from_secs(1);
+        for (count, expected) in [(1, Duration::ZERO), (MANY_NAMES, took * SHARE)] {
+            let names = (0..count).map(|number| (format!("web-{number}"), Vec::new())).collect();
+            let zone = crate::Zone { names, ..crate::Zone::default() };
+            let zones = Zones { networks: [("app".into(), zone)].into(), ..Zones::default() };
+            assert_eq!(reuse_time(&zones, took), expected);
+        }
+    }
+}
