@@ -5,13 +5,45 @@
 //! Workers may not choose names with a dot, so a worker gets such a name only for a task that a
 //! manager has placed on it.
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+
 use api::compose;
 use dns::is_task_id;
-use gossip::{ClusterState, Endpoint, EndpointBody, NetworkId, Tag};
+use gossip::{ClusterState, Deployment, Endpoint, EndpointBody, NetworkId, Tag};
 
-/// Whether other hosts accept `name` as a name or alias of `endpoint`.
-pub fn may_have(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
-    state.may_name(endpoint.node, name) || is_placed_task(state, endpoint, name)
+/// Decides which names other hosts accept for the endpoints of one network.
+pub(crate) struct NameFilter<'a> {
+    state: &'a ClusterState,
+    network: NetworkId,
+    /// The deployment keys of the network's services. Only a worker's task needs them.
+    services: OnceCell<BTreeSet<Vec<u8>>>,
+}
+
+impl<'a> NameFilter<'a> {
+    pub(crate) fn new(state: &'a ClusterState, network: NetworkId) -> Self {
+        Self { state, network, services: OnceCell::new() }
+    }
+
+    /// Whether `endpoint` may have `name` as its name or alias.
+    pub(crate) fn accepts(&self, endpoint: &Endpoint, name: &str) -> bool {
+        self.state.may_name(endpoint.node, name)
+            || is_placed_task(self.state, endpoint, name) && self.has_service_of(endpoint, name)
+    }
+
+    fn has_service_of(&self, endpoint: &Endpoint, name: &str) -> bool {
+        let services = self.services.get_or_init(|| {
+            let attached = self.state.services_on(self.network);
+            let valid = attached.filter(|service| service.conflict.is_none());
+            let keys = valid.filter_map(|service| {
+                let spec = &service.body.spec;
+                Some(Deployment::key_of(spec.project.as_ref()?, &spec.name))
+            });
+            keys.collect()
+        });
+        TaskName::parse(&endpoint.body, name)
+            .is_some_and(|task| services.contains(&Deployment::key_of(task.project, task.service)))
+    }
 }
 
 /// Whether `name` has the form of a task's name in the endpoint's own service.
@@ -58,27 +90,12 @@ impl<'a> TaskName<'a> {
         let is_own = full_service.eq_ignore_ascii_case(&format!("{project}_{service}"));
         is_own.then_some(Self { project, service, slot, id })
     }
-
-    /// Whether the task's service is attached to `network`.
-    fn has_service_on(&self, state: &ClusterState, network: NetworkId) -> bool {
-        state.services.values().any(|service| {
-            let spec = &service.body.spec;
-            spec.name.eq_ignore_ascii_case(self.service)
-                && spec.project.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(self.project))
-                && service.conflict.is_none()
-                && service.body.networks.contains_key(&network)
-        })
-    }
 }
 
-/// Whether `name` is that of a task which the service's deployment has on the endpoint's node, and
-/// the endpoint is on one of the service's networks.
-fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
+/// Whether `name` is that of a task which the service's deployment has on the endpoint's node.
+pub fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
     let Some(task) = TaskName::parse(&endpoint.body, name) else { return false };
     let Some(deployment) = state.deployment(task.project, task.service) else { return false };
-    if !task.has_service_on(state, endpoint.body.network) {
-        return false;
-    }
     let has_replica = deployment.nodes.contains_key(&endpoint.node);
     let Ok(slot) = task.slot.parse::<u32>() else {
         let has_standby = deployment.standbys().iter().any(|standby| standby.node == endpoint.node);

@@ -8,7 +8,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId,
 
 use crate::names_of;
 use crate::ports::loopback;
-use crate::replica_names::may_have;
+use crate::replica_names::NameFilter;
 
 /// The access rules of a network that restricts traffic.
 #[derive(Debug)]
@@ -216,12 +216,13 @@ impl<'n, 'a> NameIndex<'n, 'a> {
         let add = |map: &mut BTreeMap<String, BTreeSet<EndpointId>>, name, id| {
             map.entry(name).or_default().insert(id);
         };
+        let filter = NameFilter::new(state, network.id);
         for endpoint in endpoints.values() {
             let body = &endpoint.body;
             claims(endpoint).for_each(|name| add(&mut claimed, name, body.id));
             let own = body.name.iter().filter(|_| endpoint.conflict.is_none());
             let names = own.chain(&body.aliases).map(|name| name.to_lowercase());
-            for name in names.filter(|name| may_have(state, endpoint, name)) {
+            for name in names.filter(|name| filter.accepts(endpoint, name)) {
                 add(&mut named, name, body.id);
             }
         }

@@ -14,6 +14,7 @@ use super::site::{PlacedEndpoint, Site, by_sandbox};
 use super::{Inputs, replica_names, srv, uplink};
 use crate::dns_family::dns_addresses;
 use crate::local::LocalNode;
+use crate::replica_names::NameFilter;
 
 /// Builds the zones by adding the records of services to those of each network's endpoints.
 pub(super) fn with_services<'a>(
@@ -44,13 +45,17 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         .iter()
         .map(|endpoint| (*endpoint, served_addresses(inputs, network.id, endpoint)))
         .collect();
+    let filter = NameFilter::new(&inputs.state, network.id);
+    // Only the names of remote nodes are checked.
+    let is_served: NameCheck =
+        &|endpoint, name| endpoint.node == inputs.local.id || filter.accepts(endpoint, name);
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for (endpoint, addresses) in &served {
-        if let Some(name) = held_name(inputs, endpoint) {
+        if let Some(name) = held_name(is_served, endpoint) {
             names.entry(name).or_insert_with(|| addresses.clone());
         }
     }
-    for (alias, addresses) in aliases(inputs, &served) {
+    for (alias, addresses) in aliases(is_served, &served) {
         let name_addresses = names.entry(alias).or_default();
         if name_addresses.is_empty() {
             *name_addresses = addresses;
@@ -61,7 +66,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     let mut pointers = BTreeMap::new();
     for (endpoint, addresses) in &served {
         let is_contested = contested.contains(&endpoint.body.id);
-        let mut candidates = pointer_names(inputs, endpoint, is_contested);
+        let mut candidates = pointer_names(is_served, endpoint, is_contested);
         if let Some(name) = candidates.find(|name| names.get(name) == Some(addresses)) {
             let name = Arc::<str>::from(name);
             pointers.extend(endpoint.body.addresses().map(|address| (address, name.clone())));
@@ -73,32 +78,38 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     zone
 }
 
+/// Tells whether this host serves a name or alias of an endpoint.
+type NameCheck<'a> = &'a dyn Fn(&Endpoint, &str) -> bool;
+
 /// The endpoint's name in lower case, unless another endpoint holds it.
-fn held_name(inputs: &Inputs, endpoint: &Endpoint) -> Option<String> {
+fn held_name(is_served: NameCheck, endpoint: &Endpoint) -> Option<String> {
     let name = endpoint.body.name.as_ref().filter(|_| endpoint.conflict.is_none())?;
-    Some(name.to_lowercase()).filter(|name| may_use_name(inputs, endpoint, name))
+    Some(name.to_lowercase()).filter(|name| is_served(endpoint, name))
 }
 
 /// The names for an endpoint's PTR records, in order of preference. A name that other endpoints
 /// claim too comes last, because it passes to one of them when this one restarts.
 fn pointer_names<'a>(
-    inputs: &Inputs,
+    is_served: NameCheck,
     endpoint: &'a Endpoint,
     is_contested: bool,
 ) -> impl Iterator<Item = String> + use<'a> {
     let task = replica_names::task_name(&endpoint.body).cloned();
-    let name = held_name(inputs, endpoint);
+    let name = held_name(is_served, endpoint);
     let (unique, contested) = if is_contested { (None, name) } else { (name, None) };
     let ids = replica_names::short_ids(&endpoint.body).cloned();
     task.into_iter().chain(unique).chain(ids).chain(contested)
 }
 
 /// The addresses of each alias, without duplicates.
-fn aliases(inputs: &Inputs, served: &[(&Endpoint, Vec<IpAddr>)]) -> BTreeMap<String, Vec<IpAddr>> {
+fn aliases(
+    is_served: NameCheck,
+    served: &[(&Endpoint, Vec<IpAddr>)],
+) -> BTreeMap<String, Vec<IpAddr>> {
     let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for (endpoint, own) in served {
         for alias in endpoint.body.dns_aliases().map(|alias| alias.to_lowercase()) {
-            if !may_use_name(inputs, endpoint, &alias) {
+            if !is_served(endpoint, &alias) {
                 continue;
             }
             // Endpoints share no address, so only an endpoint that repeats an alias adds duplicates.
@@ -109,11 +120,6 @@ fn aliases(inputs: &Inputs, served: &[(&Endpoint, Vec<IpAddr>)]) -> BTreeMap<Str
         }
     }
     aliases
-}
-
-/// Whether this host serves a name or alias of `endpoint`. Only those of remote nodes are checked.
-fn may_use_name(Inputs { state, local, .. }: &Inputs, endpoint: &Endpoint, name: &str) -> bool {
-    endpoint.node == local.id || replica_names::may_have(state, endpoint, name)
 }
 
 /// The addresses that DNS returns for `endpoint`. An unreachable or replaced one has none.
