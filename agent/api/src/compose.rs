@@ -1,6 +1,7 @@
 //! The labels and conventions of Docker Compose.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -77,19 +78,40 @@ pub fn reserved_addresses(labels: &BTreeMap<String, String>) -> impl Iterator<It
     listed.filter_map(|address| address.parse().ok())
 }
 
-/// The name that `stack ps` gives a deployed container on `node`: `SERVICE.SLOT`, `SERVICE.standby`,
-/// or else `SERVICE.NODE`. `label` looks up the container's labels.
+/// The name of a replica or a standby. It is displayed as `stack ps` lists it: `shop_db.2`,
+/// `shop_web.standby`, or `shop_web.h1` without a slot.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplicaName<'a> {
+    /// The service's full name.
+    pub service: &'a str,
+    /// The replica's slot.
+    pub slot: Option<u32>,
+    /// Whether the container is a standby.
+    pub is_standby: bool,
+    /// The container's node.
+    pub node: &'a str,
+}
+
+impl fmt::Display for ReplicaName<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { service, node, .. } = self;
+        match self.slot {
+            _ if self.is_standby => write!(formatter, "{service}.standby"),
+            Some(slot) => write!(formatter, "{service}.{slot}"),
+            None => write!(formatter, "{service}.{node}"),
+        }
+    }
+}
+
+/// The [`ReplicaName`] of a deployed container on `node`. `label` looks up the container's labels.
 pub fn replica_name<'a>(label: impl Fn(&str) -> Option<&'a String>, node: &str) -> Option<String> {
     let is_one_off = label(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"));
     label(STARTED_BY_UP).filter(|_| !is_one_off)?;
     let service = format!("{}_{}", label(PROJECT)?, label(SERVICE)?).to_lowercase();
     let slot = label(SLOT).and_then(|slot| slot.parse::<u32>().ok());
+    let name = ReplicaName { service: &service, slot, is_standby: label(STANDBY).is_some(), node };
     // A worker chooses its labels, and the name appears in messages.
-    check_name(&service).then(|| match slot {
-        _ if label(STANDBY).is_some() => format!("{service}.standby"),
-        Some(slot) => format!("{service}.{slot}"),
-        None => format!("{service}.{node}"),
-    })
+    check_name(&service).then(|| name.to_string())
 }
 
 /// The start of the paths that lock a project on a node.

@@ -34,6 +34,7 @@ pub(crate) use self::jobs::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::quorum::*;
+pub(crate) use self::replica_name::unique_name;
 pub use self::replica_name::{ReplicaName, ReplicaSelector};
 pub(crate) use self::resources::*;
 pub(crate) use self::seed::*;

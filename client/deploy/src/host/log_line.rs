@@ -4,7 +4,7 @@ use std::fmt;
 
 use api::error::harmless;
 
-use crate::model::{ReplicaName, ReplicaSelector, ServiceName};
+use crate::model::{ReplicaName, ReplicaSelector, ServiceName, unique_name};
 
 /// The form of Docker's timestamps. They have a fixed width, so they sort as text.
 const TIMESTAMP: &str = "0000-00-00T00:00:00.000000000Z";
@@ -84,7 +84,7 @@ impl LogWriter<'_> {
 
 impl fmt::Display for LogWriter<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.name().unique(self.mode, self.id).fmt(formatter)
+        unique_name(self.name(), self.mode, self.id).fmt(formatter)
     }
 }
 

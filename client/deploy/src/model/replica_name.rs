@@ -3,43 +3,18 @@
 
 use std::fmt;
 
+pub use api::compose::ReplicaName;
+
 /// The shortest start of a container's ID that selects it.
 const MIN_ID_CHARS: usize = 4;
 
-/// The name of a replica or a standby. It is displayed as `stack ps` lists it: `shop_db.2`,
-/// `shop_web.standby`, or `shop_web.h1` without a slot.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReplicaName<'a> {
-    /// The service's full name.
-    pub service: &'a str,
-    /// The replica's slot.
-    pub slot: Option<u32>,
-    /// Whether the container is a standby.
-    pub is_standby: bool,
-    /// The container's node.
-    pub node: &'a str,
-}
-
-impl fmt::Display for ReplicaName<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { service, node, .. } = self;
-        match self.slot {
-            _ if self.is_standby => write!(formatter, "{service}.standby"),
-            Some(slot) => write!(formatter, "{service}.{slot}"),
-            None => write!(formatter, "{service}.{node}"),
-        }
-    }
-}
-
-impl ReplicaName<'_> {
-    /// The name for a message, which has no column of IDs. It ends with the container's `id` if
-    /// several replicas can have it. `mode` is the value of [`MODE_LABEL`](super::MODE_LABEL).
-    pub(crate) fn unique(self, mode: &str, id: &str) -> String {
-        if !self.is_standby && (self.slot.is_some() || mode.starts_with("global")) {
-            self.to_string()
-        } else {
-            format!("{self}.{id:.12}")
-        }
+/// The name for a message, which has no column of IDs. It ends with the container's `id` if several
+/// replicas can have it. `mode` is the value of [`MODE_LABEL`](super::MODE_LABEL).
+pub(crate) fn unique_name(name: ReplicaName<'_>, mode: &str, id: &str) -> String {
+    if !name.is_standby && (name.slot.is_some() || mode.starts_with("global")) {
+        name.to_string()
+    } else {
+        format!("{name}.{id:.12}")
     }
 }
 
@@ -110,7 +85,7 @@ mod tests {
             (name(None, false), "replicated", "shop_db.v2.h1.example.d82e15aa62a2"),
             (name(None, true), "replicated", "shop_db.v2.standby.d82e15aa62a2"),
         ] {
-            assert_eq!(name.unique(mode, ID), expected);
+            assert_eq!(unique_name(name, mode, ID), expected);
             for text in [expected, &name.to_string()] {
                 assert!(parse(text).expect("a replica").selects(name, ID), "{text}");
             }

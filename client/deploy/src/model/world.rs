@@ -9,7 +9,7 @@ use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, Uncla
 
 use super::{
     ByService, Capacity, JobHistory, Kind, MODE_LABEL, ReplicaName, ReplicaSelector, Resources,
-    SWARM_DRIVER, ServiceName, Snapshot, SwarmTask,
+    SWARM_DRIVER, ServiceName, Snapshot, SwarmTask, unique_name,
 };
 
 /// A container of the project, as Docker reports it.
@@ -85,7 +85,7 @@ impl Container {
     /// The name by which messages call the container.
     pub(crate) fn replica(&self) -> String {
         let mode = self.label(MODE_LABEL).unwrap_or_default();
-        self.replica_name(&self.full_service()).unique(mode, &self.id)
+        unique_name(self.replica_name(&self.full_service()), mode, &self.id)
     }
 
     pub(crate) fn is_selected_by(&self, selector: &ReplicaSelector) -> bool {

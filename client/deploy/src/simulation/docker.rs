@@ -103,7 +103,7 @@ impl Container {
         let service = &format!("{}_{}", label(api::compose::PROJECT), self.service());
         let slot = label(crate::model::SLOT_LABEL).parse().ok();
         let name = crate::ReplicaName { service, slot, is_standby: self.is_standby(), node };
-        name.unique(label(crate::model::MODE_LABEL), &self.id)
+        crate::model::unique_name(name, label(crate::model::MODE_LABEL), &self.id)
     }
 
     pub(super) fn is_standby(&self) -> bool {
