@@ -145,6 +145,17 @@ pub struct PolicyVerdict {
     pub reason: String,
 }
 
+impl PolicyVerdict {
+    /// The end of the reason if the connection needs no rule. The JSON has no field for that, and
+    /// clients read it from agents of every supported release, so this text must not change.
+    pub const NOT_ISOLATED: &str = ": no policy isolates it";
+
+    /// Whether the connection is allowed without any rule.
+    pub fn is_open(&self) -> bool {
+        self.reason.ends_with(Self::NOT_ISOLATED)
+    }
+}
+
 /// A request to turn on a setting of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingRequest {

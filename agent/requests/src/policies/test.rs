@@ -69,8 +69,7 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
             format!("{from} can reach {to} on some ports: {}", describe_rule(state, rule))
         }
         Some(rule) => format!("{from} can reach {to}{at}: {}", describe_rule(state, rule)),
-        // `policy learn` recognizes an open server by the end of this text.
-        None => format!("{from} can reach {to}{at}: no policy isolates it"),
+        None => format!("{from} can reach {to}{at}{}", PolicyVerdict::NOT_ISOLATED),
     };
     verdict(true, reason)
 }

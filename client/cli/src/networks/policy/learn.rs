@@ -187,7 +187,7 @@ async fn open_targets<'a>(
             port: None,
         };
         let verdict = allowing_verdict(client, &test).await?;
-        if verdict.is_some_and(|verdict| verdict.reason.ends_with(NOT_ISOLATED)) {
+        if verdict.is_some_and(|verdict| verdict.is_open()) {
             open.insert(server);
         }
     }
@@ -212,9 +212,6 @@ async fn unnamed_endpoints(client: &Client) -> Result<BTreeSet<String>, ClientEr
         client.endpoints(false).await?.into_iter().filter(|endpoint| !endpoint.is_named());
     Ok(unnamed.map(|endpoint| endpoint.name).collect())
 }
-
-/// The end of a verdict's reason, if the connection needs no rule.
-const NOT_ISOLATED: &str = ": no policy isolates it";
 
 /// How often the flow history is read. It reaches back only one hour.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
