@@ -99,10 +99,17 @@ pub fn display_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String
 
 /// `network/name`, with the start of the id where there is no name.
 pub fn full_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
-    let network = state.networks.get(&endpoint.body.network);
-    let network =
-        network.map_or_else(|| endpoint.body.network.short(), |n| n.settings.name.clone());
-    format!("{network}/{}", own_name(endpoint))
+    format!("{}/{}", network_name(endpoint, state), own_name(endpoint))
+}
+
+/// Like [`full_name`], but with the [`display_name`]. It is for messages, and not for their subjects.
+pub fn full_display_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
+    format!("{}/{}", network_name(endpoint, state), display_name(endpoint, state))
+}
+
+fn network_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
+    let id = endpoint.body.network;
+    state.networks.get(&id).map_or_else(|| id.short(), |network| network.settings.name.clone())
 }
 
 /// The endpoint's name and where it is: `web on host3`.

@@ -17,7 +17,7 @@ use gossip::{ClusterState, Network, Party};
 use super::border::{self, Border};
 use super::node_port::{self, PortVerdict};
 use super::{answers_to, describe_denial, describe_rule, network_of, nobody, outside, party};
-use crate::names::own_name;
+use crate::names::display_name;
 use crate::{containers, endpoints, names};
 
 /// Whether every matching client may reach every matching destination, and why.
@@ -58,7 +58,7 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
             Some(Verdict::Allowed(rule)) => by = by.or(Some(rule)),
             Some(Verdict::Refused) => {
                 let [client, server_name] =
-                    [client, server].map(|id| own_name(&state.endpoints[&id]));
+                    [client, server].map(|id| display_name(&state.endpoints[&id], state));
                 let about = describe_denial(state, rules.iter().flat_map(|r| r.about(server)));
                 return verdict(false, format!("{client} cannot reach {server_name}{at}: {about}"));
             }
@@ -98,7 +98,8 @@ fn outbound(
             let judge = |port: &Option<_>| node_port::judge(state, client, address?, (*port)?);
             match ports.first().filter(|_| ports.len() == 1).and_then(judge) {
                 Some(PortVerdict::Refused(why)) => {
-                    let reason = format!("{} cannot reach {to}: {why}", own_name(client));
+                    let reason =
+                        format!("{} cannot reach {to}: {why}", display_name(client, state));
                     return Ok(verdict(network, false, reason));
                 }
                 Some(PortVerdict::Allowed(why)) => {
@@ -128,8 +129,10 @@ fn outbound(
                 entries.collect::<Option<Vec<_>>>().and_then(|mut all| all.pop())
             else {
                 let lists = border::allow_to(state, restriction.lists.keys());
-                let mut reason =
-                    format!("{} cannot reach {to}: it is not in {lists}", own_name(client));
+                let mut reason = format!(
+                    "{} cannot reach {to}: it is not in {lists}",
+                    display_name(client, state)
+                );
                 if address.is_some()
                     && ports.iter().all(|port| border::has_name_for(&restriction, *port))
                 {

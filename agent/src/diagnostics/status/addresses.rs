@@ -5,7 +5,7 @@ use api::types::Problem;
 use codes::ProblemCode;
 use desired::{Unreachable, floating};
 use gossip::ClusterState;
-use requests::names::{full_name, own_name};
+use requests::names::{display_name, full_name};
 
 use super::problem::problem;
 use crate::dataplane::reconcile::AddedAddresses;
@@ -45,8 +45,8 @@ pub(super) fn duplicated(state: &ClusterState, unreachable: &Unreachable) -> Vec
                 continue;
             };
             let name = &network.settings.name;
-            let winner = own_name(winner);
-            let other = own_name(other);
+            let winner = display_name(winner, state);
+            let other = display_name(other, state);
             let message = format!(
                 "endpoints {winner} and {other} both have the floating address {address} on network {name}; its traffic goes to {winner}"
             );

@@ -8,7 +8,7 @@ use codes::ProblemCode;
 use gossip::net::unix_ms;
 use gossip::{ClusterState, Endpoint};
 use overlay::kernel::current_netns::other_exits;
-use requests::names::full_name;
+use requests::names::{full_display_name, full_name};
 
 use super::problem::problem;
 use crate::host::netns;
@@ -46,14 +46,15 @@ pub(super) async fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem
 
 fn bypassed(state: &ClusterState, endpoint: &Endpoint, exits: &[String]) -> Option<Problem> {
     (!exits.is_empty()).then(|| {
-        let name = full_name(endpoint, state);
+        let name = full_display_name(endpoint, state);
         let exits = some_of(exits);
         let message = format!(
             "{name} can bypass its allow_to through {}: only overlay networks enforce the list",
             harmless(&exits, &[])
         );
         let hint = "disconnect the container from Docker's bridge or the physical network";
-        problem(ProblemCode::AllowToBypassed, message, hint).subject(format!("endpoint/{name}"))
+        let subject = format!("endpoint/{}", full_name(endpoint, state));
+        problem(ProblemCode::AllowToBypassed, message, hint).subject(subject)
     })
 }
 
@@ -67,10 +68,11 @@ pub(super) fn table_full(name: &str) -> Problem {
 
 fn unidentified(state: &ClusterState, endpoint: &Endpoint, now_unix_ms: u64) -> Option<Problem> {
     (now_unix_ms.saturating_sub(endpoint.claimed.0.unix_ms()) >= GRACE_MS).then(|| {
-        let name = full_name(endpoint, state);
+        let name = full_display_name(endpoint, state);
         let message = format!("outbound traffic of {name} is blocked: Docker has not reported its name and labels, which decide its allow_to");
         let hint = "check that the agent can reach Docker's API socket, or restart the container";
-        problem(ProblemCode::AllowToUnidentified, message, hint).subject(format!("endpoint/{name}"))
+        let subject = format!("endpoint/{}", full_name(endpoint, state));
+problem(ProblemCode::AllowToUnidentified, message, hint).subject(subject)
     })
 }
 

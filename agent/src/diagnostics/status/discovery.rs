@@ -11,7 +11,7 @@ use gossip::{
     ClusterState, ContainerDetails, DetailsLimit, Endpoint, Network, NodeId, WorkerPermissions,
 };
 use requests::advice::Advice;
-use requests::names::full_name;
+use requests::names::{full_display_name, full_name};
 
 use super::problem::problem;
 use crate::state::Agent;
@@ -58,7 +58,7 @@ fn unlisted(state: &ClusterState, service: &Service) -> Option<Problem> {
 }
 
 fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> Problem {
-    let name = full_name(endpoint, state);
+    let name = full_display_name(endpoint, state);
     let node = state.node_name(endpoint.node);
     let withheld = |reason: String| {
         let message = format!("container {name} on {node} is withheld from discovery: {reason}");
@@ -88,7 +88,7 @@ fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> 
             &format!("run {update} with the current file, or recreate the container from it"),
         ),
     };
-    found.subject(format!("endpoint/{name}"))
+    found.subject(format!("endpoint/{}", full_name(endpoint, state)))
 }
 
 fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
@@ -96,7 +96,7 @@ fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
         let other = &state.endpoints[&id];
         format!(
             "the unrelated container {} on {}",
-            full_name(other, state),
+            full_display_name(other, state),
             state.node_name(other.node)
         )
     };

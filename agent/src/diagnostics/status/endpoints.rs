@@ -4,7 +4,7 @@ use api::types::{EndpointState, Problem};
 use codes::ProblemCode;
 use desired::addresses::claim_states;
 use gossip::{ClusterState, NodeId};
-use requests::names::full_name;
+use requests::names::{full_display_name, full_name};
 
 use super::problem::problem;
 use crate::dataplane::reconcile::ReconcileStatus;
@@ -36,10 +36,11 @@ pub(super) fn problems(
             EndpointState::Contested => ProblemCode::EndpointContested,
             _ => ProblemCode::EndpointFailed,
         };
-        let name = full_name(endpoint, state);
+        let name = full_display_name(endpoint, state);
         let detail = detail.map_or_else(String::new, |detail| format!(": {detail}"));
         let message = format!("endpoint {name} is {word}{detail}");
         let hint = format!("overlayd endpoint inspect {}", endpoint.body.id.short());
-        problems.push(problem(code, message, &hint).subject(format!("endpoint/{name}")));
+        let subject = format!("endpoint/{}", full_name(endpoint, state));
+        problems.push(problem(code, message, &hint).subject(subject));
     }
 }

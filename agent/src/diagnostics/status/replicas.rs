@@ -9,7 +9,7 @@ use desired::Unreachable;
 use gossip::ClusterState;
 use gossip::service::{Ineligibility, Service};
 use requests::advice::Advice;
-use requests::names::full_name;
+use requests::names::full_display_name;
 
 use super::problem::problem;
 
@@ -26,7 +26,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         });
         let Some((pinned, first, second)) = second else { continue };
         let on = |endpoint: &gossip::Endpoint| {
-            format!("{} on {}", full_name(endpoint, state), state.node_name(endpoint.node))
+            format!("{} on {}", full_display_name(endpoint, state), state.node_name(endpoint.node))
         };
         let name = service.name();
         let node = state.node_name(second.node);

@@ -10,7 +10,7 @@ use desired::local::LocalNode;
 use gossip::ClusterState;
 use overlay::host_routing::{ReplyRouting, SRC_VALID_MARK_SYSCTL};
 use overlay::kernel::filtered_uplinks;
-use requests::names::full_name;
+use requests::names::full_display_name;
 
 use super::problem::problem;
 
@@ -69,7 +69,8 @@ fn of_sandboxes(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let of = |sandbox: &String| {
         let conflict = conflicts::in_sandbox(state, places, sandbox)?;
         let endpoint = places.inside(sandbox).find_map(|(id, _)| state.endpoints.get(id))?;
-        let message = format!("in the sandbox of {}, {conflict}", full_name(endpoint, state));
+        let message =
+            format!("in the sandbox of {}, {conflict}", full_display_name(endpoint, state));
         let problem = problem(ProblemCode::NetworksConflict, message, conflict.hint());
         Some(problem.subject(format!("sandbox/{sandbox}")))
     };
