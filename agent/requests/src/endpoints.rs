@@ -9,7 +9,7 @@ use desired::local::Places;
 use gossip::{ClusterState, Endpoint, EndpointId, NodeId, Tag};
 
 use crate::containers;
-use crate::names::{full_name, own_name};
+use crate::names::{full_name, is_replica_named, own_name};
 
 /// How well an argument fits an endpoint. The variants are ordered from best to worst, and only the
 /// best matches are returned.
@@ -90,6 +90,7 @@ fn fit(state: &ClusterState, endpoint: &Endpoint, name: &str) -> Option<Fit> {
     } else if own_name(endpoint) == name
         || containers::ids(body).any(|id| Some(id) == containers::short_id(name))
         || (may_have_lost(endpoint, name) && is_taken())
+        || is_replica_named(state, endpoint, name)
     {
         Some(Fit::Name)
     } else if containers::name(body) == name {

@@ -64,15 +64,21 @@ pub fn unique_replica_name(endpoint: &gossip::Endpoint, state: &ClusterState) ->
 /// The endpoints with this [`replica_name`] or [`unique_replica_name`], in any case.
 pub fn replicas_named<'a>(state: &'a ClusterState, text: &str) -> Vec<&'a gossip::Endpoint> {
     let text = text.to_ascii_lowercase();
-    let is_named = |endpoint: &&gossip::Endpoint| {
-        let project = endpoint.body.labels.get(compose::PROJECT);
-        let mut names = [replica_name, unique_replica_name]
-            .into_iter()
-            .filter_map(|name| name(endpoint, state));
-        project.is_some_and(|project| text.starts_with(project))
-            && names.any(|name| name.eq_ignore_ascii_case(&text))
-    };
-    state.endpoints.values().filter(is_named).collect()
+    state.endpoints.values().filter(|endpoint| is_replica_named(state, endpoint, &text)).collect()
+}
+
+/// Whether `text`, in lower case, is the endpoint's [`replica_name`] or [`unique_replica_name`].
+pub(crate) fn is_replica_named(
+    state: &ClusterState,
+    endpoint: &gossip::Endpoint,
+    text: &str,
+) -> bool {
+    let project = endpoint.body.labels.get(compose::PROJECT);
+    let mut names =
+        [replica_name, unique_replica_name].into_iter().filter_map(|name| name(endpoint, state));
+    text.contains('.')
+        && project.is_some_and(|project| text.starts_with(project))
+        && names.any(|name| name.eq_ignore_ascii_case(text))
 }
 
 /// The endpoint's [`replica_name`], or else its own. If two containers of a host have the same

@@ -17,7 +17,7 @@ use gossip::{ClusterState, Network, Party};
 use super::border::{self, Border};
 use super::node_port::{self, PortVerdict};
 use super::{answers_to, describe_denial, describe_rule, network_of, nobody, outside, party};
-use crate::names::display_name;
+use crate::names::{display_name, own_name, replicas_named};
 use crate::{containers, endpoints, names};
 
 /// Whether every matching client may reach every matching destination, and why.
@@ -297,11 +297,12 @@ fn is_outside(state: &ClusterState, text: &str) -> bool {
     };
     let has_service = |network| outside(state, network, &Party::Named(name.clone())).is_some();
     !state.networks.values().any(has_members)
+        && replicas_named(state, &name).is_empty()
         && (name.contains('.') || state.networks.values().any(has_service))
 }
 
-/// As [`party`], but `text` may also be `NODE/NAME` or a container's full ID. A stored policy does
-/// not take these, because it would stop applying when the container is recreated.
+/// As [`party`], but `text` may also be a replica's name, `NODE/NAME` or a container's full ID. A
+/// stored policy does not take these, because they stand for one container, which can be recreated.
 ///
 /// A `NETWORK/` prefix sets the `named` network, or must agree with it.
 fn tested_party(
@@ -309,7 +310,7 @@ fn tested_party(
     text: &str,
     named: &mut Option<String>,
 ) -> Result<Party, Failure> {
-    if text.contains('=') || !text.contains('/') {
+    if text.contains('=') || !text.contains('/') && replicas_named(state, text).is_empty() {
         return party(containers::short_id(text).unwrap_or(text));
     }
     let found = endpoints::among(state, state.endpoints.values(), None, text);
@@ -378,6 +379,27 @@ mod tests {
                 |verdict| (Some(verdict.allowed), verdict.reason),
             );
             assert!(found.0 == allowed && found.1.contains(text), "{from} {to}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_replicas_name_is_a_party_and_no_external_host() {
+        use api::compose::{PROJECT, SERVICE, STARTED_BY_UP};
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(0, app, "web", "10.0.0.2");
+        let db = cluster.endpoint(0, app, "shop-db-1", "10.0.0.3");
+        let labels = [(PROJECT, "shop"), (SERVICE, "db"), (STARTED_BY_UP, "1")];
+        cluster.body(db).labels.extend(labels.map(|(key, value)| (key.into(), value.into())));
+        let [from, to] = ["cron", "shop-db-1"].map(|name| Party::Named(name.into()));
+        let policy = PolicyBody::new(app, from, to, [].into());
+        cluster.state.policies.insert(policy.id(), policy);
+
+        for to in ["shop_db.host0", "app/shop_db.host0", "shop-db-1"] {
+            let request =
+                PolicyTest { network: None, from: "web".into(), to: to.into(), port: None };
+            let verdict = test(&cluster.state, &request).expect("both exist");
+            assert!(verdict.reason.starts_with("web cannot reach shop_db.host0"), "{verdict:?}");
         }
     }
 
