@@ -12,6 +12,7 @@ use super::node_data::NodeData;
 use super::provision::{self, AddArgs, UpgradeArgs};
 use super::{node_update, recovery};
 use crate::node_lookup::{find, find_or_self};
+use crate::remote::name_host;
 use crate::services::hosts::{SshArgs, printer};
 use crate::services::listings::{self, ListArgs};
 use crate::services::stack::flags::RunArgs;
@@ -172,7 +173,7 @@ pub(crate) async fn run(
         NodeCommand::Ls(args) => listings::nodes::ls(client, args, table, io).await,
         NodeCommand::Inspect { node, format } => {
             let nodes = client.nodes().await?;
-            format.print(find_or_self(&nodes, &node)?, details, io)
+            format.print(find_or_self(&nodes, &node)?, |node| name_host(client, &details(node)), io)
         }
         NodeCommand::Add(args) => provision::add(client, *args, io).await,
         NodeCommand::Upgrade(args) => provision::upgrade(client, args, io).await,

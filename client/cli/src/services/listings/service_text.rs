@@ -106,10 +106,7 @@ fn traffic(backend: &Backend) -> String {
     let Some(reason) = &backend.reason else { return "yes".into() };
     match backend.connections_end_ms {
         Some(left) if left > 0 => {
-            format!(
-                "no: {reason}; its connections from this host end in {}",
-                millis(left.div_ceil(1000) * 1000)
-            )
+            format!("no: {reason}; its connections end in {}", millis(left.div_ceil(1000) * 1000))
         }
         _ => format!("no: {reason}"),
     }
