@@ -69,7 +69,12 @@ pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
         old: by_name(record.old_data),
         incomplete: by_name(record.incomplete_data),
         pending: record.pending_move.and_then(|gossip::PendingMove { from, to, services }| {
-            Some(PendingMove { from: state.node_name(from), to: node_name(to)?, services })
+            Some(PendingMove {
+                from: state.node_name(from),
+                to: node_name(to)?,
+                services,
+                slot: record.pending_slot,
+            })
         }),
         unclaimed: unclaimed.collect(),
         images: record.unclaimed_images,
@@ -96,13 +101,14 @@ pub fn update(
         let UnclaimedVolume { node, service, target, name } = volume;
         Ok(gossip::UnclaimedVolume { node: id(&node)?, service, target, name })
     });
-    let pending = request.pending.clone().map(|PendingMove { from, to, services }| {
+    let pending = request.pending.clone().map(|PendingMove { from, to, services, .. }| {
         Ok::<_, Failure>(gossip::PendingMove { from: id(&from)?, to: id(&to)?, services })
     });
     let mut record = Project {
         old_data: by_id(&request.old)?,
         incomplete_data: by_id(&request.incomplete)?,
         pending_move: pending.transpose()?,
+        pending_slot: request.pending.as_ref().and_then(|pending| pending.slot),
         unclaimed_volumes: unclaimed.collect::<Result<_, Failure>>()?,
         ..known.clone()
     };

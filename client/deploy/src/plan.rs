@@ -23,6 +23,7 @@ pub(crate) mod one_off;
 mod order;
 mod orphans;
 mod outdated;
+pub(crate) mod pending_move;
 mod placement;
 mod readers;
 pub(crate) mod replaced;

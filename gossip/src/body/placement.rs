@@ -52,6 +52,9 @@ pub struct Project {
     /// The ID of the image whose container last mounted an unclaimed volume, by the volume's name.
     #[serde(skip)]
     pub unclaimed_images: BTreeMap<String, String>,
+    /// The slot of [`pending_move`](Self::pending_move), if the others stay on its node.
+    #[serde(skip)]
+    pub pending_slot: Option<u32>,
 }
 
 /// An entry of another project's [`Project::old_data`] or [`Project::incomplete_data`]. Only the
@@ -250,7 +253,8 @@ extension!(Project, tagged: [
     6 => pending_move,
     8 => unclaimed_volumes,
     30 => lifted_marks since Level::PATHS,
-    32 => unclaimed_images since Level::PATHS
+    32 => unclaimed_images since Level::PATHS,
+    34 => pending_slot since Level::PATHS
 ]);
 
 impl Body for Project {

@@ -388,6 +388,7 @@ fn placement(samples: &mut Samples) {
     samples.body("project-with-moves", &moved);
     let unclaimed_images = [("volume".into(), "sha256:0123".into())].into();
     samples.body("project-with-unclaimed-images", &Project { unclaimed_images, ..moved.clone() });
+    samples.body("project-with-pending-slot", &Project { pending_slot: Some(3), ..moved.clone() });
     let mark = LiftedMark { project: "blog".into(), revision: 2, node: NODE, name: "rows".into() };
     samples.body("project-with-lifted-marks", &Project { lifted_marks: [mark].into(), ..moved });
     let runs = [

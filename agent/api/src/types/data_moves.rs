@@ -40,6 +40,9 @@ pub struct PendingMove {
     pub to: String,
     /// The services' names within the project, in lower case.
     pub services: BTreeSet<String>,
+    /// The slot that moves, if the others stay. It needs protocol level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u32>,
 }
 
 /// An anonymous volume that the next replica of a service on its node mounts, unless it is old.

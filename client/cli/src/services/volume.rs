@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::client::Client;
 use api::error::{Failure, escape_untrusted};
 use clap::Subcommand;
-use deploy::{MoveOptions, Operation, SshOptions, VolumeState, VolumeStatus};
+use deploy::{MoveOptions, Operation, ReplicaName, SshOptions, VolumeState, VolumeStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::hosts::{SshArgs, list_volumes, manager_status, require_manager};
@@ -38,7 +38,7 @@ pub enum VolumeCommand {
 /// Arguments of `overlayd volume move`.
 #[derive(Debug, clap::Args)]
 pub struct MoveArgs {
-    /// Volume name, or the full name (PROJECT_NAME) of a service that has data
+    /// Volume name, or the full name of a service (PROJECT_NAME) or replica (PROJECT_NAME.SLOT) with data
     #[arg(value_name = "VOLUME")]
     volume: String,
     /// The new node
@@ -125,7 +125,10 @@ async fn find_stack(
     if stacks.is_empty() {
         let mut records = client.deployments().await?;
         records.retain(|record| {
-            format!("{}_{}", record.project, record.service).eq_ignore_ascii_case(subject)
+            let service = format!("{}_{}", record.project, record.service);
+            let mut slots = record.slots.keys().map(|slot| slot_name(&service, *slot));
+            service.eq_ignore_ascii_case(subject)
+                || slots.any(|name| name.eq_ignore_ascii_case(subject))
         });
         stacks.extend(records.into_iter().map(|record| record.project));
     }
@@ -139,6 +142,11 @@ async fn find_stack(
     let unknown =
         Failure::new(format!("no stack has a volume or a service {}", escape_untrusted(subject)));
     Ok(stacks.pop_first().ok_or(unknown.hint("`overlayd volume ls` lists the volumes"))?)
+}
+
+/// The name of a service's slot, such as `shop_db.2`.
+pub(super) fn slot_name(service: &str, slot: u32) -> String {
+    ReplicaName { service, slot: Some(slot), ..ReplicaName::default() }.to_string()
 }
 
 fn table(volumes: &[VolumeStatus]) -> String {

@@ -9,7 +9,7 @@ use super::{Container, add_unclaimed};
 /// The arguments of `overlayd volume move`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MoveOptions {
-    /// The name of a volume, or the full name of a service.
+    /// The name of a volume, or the full name of a service or of one of its slots.
     pub subject: String,
     /// The node whose copy moves, if several have one.
     pub from: Option<String>,
@@ -82,6 +82,16 @@ impl DataMove {
         add_unclaimed(&mut moves, &self.anonymous);
         moves.pending = (from != to).then(|| self.route.clone());
         moves
+    }
+
+    /// Removes the containers that move from the replicas that a service's record lists.
+    pub(crate) fn unlist(&self, record: &mut Deployment) {
+        let PendingMove { from, slot, .. } = &self.route;
+        if slot.is_none() {
+            record.containers.remove(from);
+        } else if let Some(ids) = record.containers.get_mut(from) {
+            ids.retain(|id| self.containers.iter().all(|moved| moved.short_id() != *id));
+        }
     }
 
     /// The lines that precede those of the plan.

@@ -11,12 +11,13 @@ use api::types::{PendingMove, UnclaimedVolume};
 
 use super::disposable::is_generated;
 use super::observed::{Observed, anonymous_volumes};
+use super::pending_move::follow_pending;
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
 use super::{data, eligibility, slots, unclaimed};
 use crate::model::{
-    Container, DataMove, Kind, Mount, MoveOptions, PORTABLE_HINT, Project, Scope, ServiceName,
-    Source, World, rank_key,
+    Container, DataMove, Kind, Mount, MoveOptions, PORTABLE_HINT, Project, ReplicaName, Scope,
+    Service, ServiceName, Source, World,
 };
 use crate::render::mount_label::MountLabel;
 use crate::templates::swarm::names_task;
@@ -27,6 +28,8 @@ pub(crate) struct MovingGroup {
     from: Option<String>,
     /// Their keys, each after those that it depends on.
     pub(crate) keys: Vec<String>,
+    /// The slot that moves, if the others on its node can stay.
+    pub(crate) slot: Option<u32>,
 }
 
 /// Finds the services that have the subject of a move, and those that must stay beside them.
@@ -45,7 +48,7 @@ pub(crate) fn group(
         if is_volume {
             mounts_volume(of, subject, &options.to, possible_slots(of))
         } else {
-            format!("{}_{}", project.name, of.key).eq_ignore_ascii_case(subject)
+            full_name(of).eq_ignore_ascii_case(subject) || subject_slot(of, subject).is_some()
         }
     }));
     if members.is_empty() {
@@ -56,11 +59,19 @@ pub(crate) fn group(
         ))
         .hint("choose a volume that `overlayd volume ls` shows as in use"));
     }
+    let slot = members.iter().find_map(|of| subject_slot(of, subject));
     let mut holders = BTreeSet::new();
     let mut active = BTreeSet::new();
     for of in &members {
         let mut nodes = data::known_nodes(of);
-        nodes.retain(|node| !is_volume || mounts_volume(of, subject, node, slots_on(of, node)));
+        nodes.retain(|node| {
+            let slots = slots_on(of, node);
+            if is_volume {
+                mounts_volume(of, subject, node, slots)
+            } else {
+                slot.is_none() || slots.contains(&slot)
+            }
+        });
         active.extend(nodes.iter().copied().filter(|node| of.recorded(node) > 0));
         holders.extend(nodes);
     }
@@ -77,10 +88,52 @@ pub(crate) fn group(
         members.push(next);
     }
     let ordered = all.iter().filter(|of| members.iter().any(|member| member.key == of.key));
+    let can_leave = |slot: &u32| {
+        from.is_some_and(|node| members.iter().all(|of| can_leave_alone(of, *slot, node)))
+    };
     Ok(MovingGroup {
+        slot: slot.filter(can_leave),
         from: from.map(str::to_owned),
         keys: ordered.map(|of| of.key.to_owned()).collect(),
     })
+}
+
+fn full_name(of: &Observed<'_>) -> String {
+    format!("{}_{}", of.service.project, of.key)
+}
+
+/// The one slot that has `subject` as its name, such as `shop_db.2`, or as its volume.
+fn subject_slot(of: &Observed<'_>, subject: &str) -> Option<u32> {
+    let service = &full_name(of);
+    let mut found = slots::recorded(of).filter(|&(slot, node)| {
+        let name = ReplicaName { service, slot: Some(slot), is_standby: false, node };
+        name.to_string().eq_ignore_ascii_case(subject)
+            || mounts_volume(of, subject, node, [Some(slot)].into())
+    });
+    let (slot, _) = found.next()?;
+    found.next().is_none().then_some(slot)
+}
+
+/// Whether `slot` shares `node` with other replicas, and none of its data with them.
+fn can_leave_alone(of: &Observed<'_>, slot: u32, node: &str) -> bool {
+    let service = of.service;
+    let slots = slots_on(of, node);
+    service.kind == Kind::Server
+        && slots.contains(&Some(slot))
+        && slots.len() > 1
+        && slots.len() == of.recorded(node)
+        && common_data(service).is_none()
+        && unportable_target(service).is_none()
+}
+
+/// A mount whose data all slots on a node would share.
+fn common_data(service: &Service) -> Option<&Mount> {
+    service.data_mounts().find(|mount| mount.source.name().is_some_and(|name| !names_task(name)))
+}
+
+/// The path of an anonymous volume that must move with its replica.
+fn unportable_target(service: &Service) -> Option<&String> {
+    service.anonymous_targets().find(|path| !service.deploy.is_portable(path))
 }
 
 /// `active` are the `holders` that have a replica.
@@ -169,12 +222,12 @@ pub(crate) fn plan(
         return Ok(None);
     }
     let services = group.keys.iter().map(|key| ServiceName::new(key).into()).collect();
-    let route = PendingMove { from: from.clone(), to: to.clone(), services };
+    let route = PendingMove { from: from.clone(), to: to.clone(), services, slot: group.slot };
     let mut planned = DataMove { route, before: world.moves.clone(), ..DataMove::default() };
     let scope = Scope::default();
     for key in &group.keys {
         let of = avoid(Observed::new(&project.services[key], world, &scope, &BTreeSet::new()));
-        check_target(&of, from, to)?;
+        check_target(&of, &planned.route)?;
         add_named(&mut planned, &of, options)?;
         add_containers(&mut planned, &of)?;
         if options.adopts {
@@ -201,7 +254,8 @@ pub(crate) fn plan(
     Ok(Some(planned))
 }
 
-fn check_target(of: &Observed<'_>, from: &str, to: &str) -> Result<(), Failure> {
+fn check_target(of: &Observed<'_>, route: &PendingMove) -> Result<(), Failure> {
+    let (from, to) = (route.from.as_str(), route.to.as_str());
     let Observed { key, service, world, .. } = of;
     let failure = Failure::new(format!("cannot move {key} to {to}"));
     if !eligibility::nodes(&service.deploy, world).contains(to) {
@@ -219,7 +273,7 @@ fn check_target(of: &Observed<'_>, from: &str, to: &str) -> Result<(), Failure> 
     let has_replica = is_placed || of.containers.iter().any(|own| own.node == to);
     let has_data = data::known_nodes(of).contains(to);
     if service.has_slots() && from != to && (has_replica || has_data) {
-        return check_siblings(of, from, to, failure);
+        return check_siblings(of, route, failure);
     }
     if has_replica {
         let hint = if service.deploy.global {
@@ -237,21 +291,17 @@ fn check_target(of: &Observed<'_>, from: &str, to: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Fails with `failure` unless the slots on `from` can join those that have a place or data on `to`.
-fn check_siblings(
-    of: &Observed<'_>,
-    from: &str,
-    to: &str,
-    failure: Failure,
-) -> Result<(), Failure> {
+/// Fails with `failure` unless the moving slots can join those that have a place or data on the new
+/// node.
+fn check_siblings(of: &Observed<'_>, route: &PendingMove, failure: Failure) -> Result<(), Failure> {
     let service = of.service;
-    let is_common = |mount: &&Mount| mount.source.name().is_some_and(|name| !names_task(name));
-    if let Some(mount) = service.data_mounts().find(is_common) {
+    let to = route.to.as_str();
+    if let Some(mount) = common_data(service) {
         return Err(failure
             .because_of(format!("another slot has its own copy of the {mount} there"))
             .hint("choose another node; slots share a node only if `{{.Task.Slot}}` is in the source of each mount"));
     }
-    if of.recorded(from) + of.recorded(to) > of.cap() {
+    if count_moving(of, route) + of.recorded(to) > of.cap() {
         let limit = match service.exclusive {
             Some(what) => format!("it has {what}, so a node can run only one replica"),
             None => format!("`max_replicas_per_node` is {}", of.cap()),
@@ -261,8 +311,7 @@ fn check_siblings(
             .hint("choose another node, or first deploy a file without that limit"));
     }
     // `add_containers` could never move these slots again.
-    if let Some(target) = service.anonymous_targets().find(|path| !service.deploy.is_portable(path))
-    {
+    if let Some(target) = unportable_target(service) {
         return Err(failure
             .because_of(format!(
                 "slots that share a node cannot move again with their anonymous volumes at {}",
@@ -285,14 +334,20 @@ fn check_siblings(
     Ok(())
 }
 
+/// The number of a service's replicas that move.
+fn count_moving(of: &Observed<'_>, route: &PendingMove) -> usize {
+    if route.slot.is_some() { 1 } else { of.recorded(&route.from) }
+}
+
 /// Adds the named volumes and the host paths of a service.
 fn add_named(
     planned: &mut DataMove,
     of: &Observed<'_>,
     options: &MoveOptions,
 ) -> Result<(), Failure> {
-    let PendingMove { from, to, .. } = planned.route.clone();
-    for slot in slots_on(of, &from) {
+    let PendingMove { from, to, slot, .. } = planned.route.clone();
+    let slots = if slot.is_some() { [slot].into() } else { slots_on(of, &from) };
+    for slot in slots {
         for mount in of.service.data_mounts() {
             let names = source(of, mount, &from, slot).zip(source(of, mount, &to, slot));
             let Some((original, copy)) = names else { continue };
@@ -342,9 +397,9 @@ fn add_copy(planned: &mut DataMove, of: &Observed<'_>, name: String) -> Result<(
 
 /// Adds the containers of a service, with their anonymous volumes.
 fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failure> {
-    let PendingMove { from, to, .. } = planned.route.clone();
+    let PendingMove { from, to, slot, .. } = planned.route.clone();
     let Observed { key, service, .. } = of;
-    let here: Vec<&Container> =
+    let mut here: Vec<&Container> =
         of.containers.iter().copied().filter(|own| own.node == from).collect();
     let failure = Failure::new(format!("cannot move {key} from {from}"));
     if service.kind == Kind::Job && here.iter().copied().any(runs) {
@@ -355,6 +410,7 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
             .because_of("an update has left further containers there")
             .hint(format!("finish it with `{}`", service.command())));
     }
+    here.retain(|own| slot.is_none() || own.slot == slot);
     let mut anonymous =
         BTreeSet::from_iter(here.iter().flat_map(|own| anonymous_volumes(service, own)));
     // A job is not sealed, so only its containers know the volumes of its image.
@@ -426,7 +482,7 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
 }
 
 fn apply(planned: &DataMove, world: &mut World) {
-    let PendingMove { from, to, services } = &planned.route;
+    let PendingMove { from, to, services, .. } = &planned.route;
     world.moves = planned.committed();
     follow_pending(world);
     for (name, node) in &mut world.nodes {
@@ -438,48 +494,14 @@ fn apply(planned: &DataMove, world: &mut World) {
             inventory.volumes.extend(planned.copied.iter().cloned());
         }
     }
-    for record in world.deployments.values_mut() {
-        if from == to && services.contains(&record.service) {
-            record.data.entry(to.clone()).or_default();
-            record.lost_data.clear();
-        }
-    }
-}
-
-/// Changes the records of a pending move's services to its new node. A repetition changes nothing.
-pub(crate) fn follow_pending(world: &mut World) {
-    let Some(PendingMove { from, to, services }) = &world.moves.pending else { return };
-    let Some(new) = world.nodes.get(to) else { return };
     for record in world.deployments.values_mut().filter(|record| services.contains(&record.service))
     {
-        let Some(old) = world.nodes.get(from) else {
-            // The old node was removed before its records were rewritten.
-            if record.lost_data.remove(from) {
-                record.data.insert(to.clone(), String::new());
-            }
-            continue;
-        };
-        let has_siblings = record.slots.values().any(|node| node == to);
-        if let Some(count) = record.nodes.remove(from) {
-            let placed = record.nodes.get(to).copied();
-            let total =
-                if has_siblings { placed.unwrap_or(0) + count } else { placed.unwrap_or(count) };
-            record.nodes.insert(to.clone(), total);
-        }
-        if record.data.remove(from).is_some() {
+        if from == to {
             record.data.entry(to.clone()).or_default();
+            record.lost_data.clear();
+        } else {
+            planned.unlist(record);
         }
-        if let Some(rank) = record.data_ranks.remove(&rank_key(&old.id)) {
-            let siblings = record.data_ranks.get(&rank_key(&new.id)).filter(|_| has_siblings);
-            let oldest = siblings.map_or(rank, |other| rank.min(*other));
-            record.data_ranks.insert(rank_key(&new.id), oldest);
-        }
-        for node in record.slots.values_mut().filter(|node| *node == from) {
-            node.clone_from(to);
-        }
-        record.containers.remove(from);
-        record.replaced.insert(from.clone());
-        record.replaced.remove(to);
     }
 }
 

@@ -146,7 +146,7 @@ impl<'a> Mover<'a> {
     async fn unlist_originals(&self) -> Result<(), Failure> {
         for saved in self.planned.records.values() {
             let mut record = Deployment { unfinished: true, ..saved.clone() };
-            record.containers.remove(&self.planned.route.from);
+            self.planned.unlist(&mut record);
             self.run.cluster.record(&record).await?;
         }
         Ok(())

@@ -21,8 +21,8 @@ use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
 use crate::model::{Absence, Container, Inventory, Node, ServiceName, World};
 use crate::output::{Output, all, combine, wrap};
-use crate::plan::data_move::follow_pending;
 use crate::plan::disposable::Disposal;
+use crate::plan::pending_move::follow_pending;
 use crate::release::Manifest;
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;

@@ -1,4 +1,4 @@
-//! Commands that name one slot, and moves of a slot to the host of another.
+//! Commands that name one slot, and moves of a slot to and from the host of another.
 
 use std::rc::Rc;
 
@@ -16,6 +16,9 @@ use crate::model::SLOT_LABEL;
 
 /// Moves slot 2 to the host of slot 1.
 const JOIN: Command = Command::MoveDataFrom("db", "h2", "h1");
+
+/// Moves slot 2 to the host h2, wherever it is.
+const LEAVE: Command = Command::MoveData("db.2", "h2");
 
 /// A Swarm file with two slots, each with its own named volume.
 fn members(page: &str) -> Value {
@@ -48,7 +51,7 @@ fn check<'a>(start: &State, Outcome { state, output, .. }: &'a Outcome) -> &'a s
     let (node, _, volumes) = &after[1];
     assert_eq!(*volumes, before[1].2, "{output}");
     for volume in volumes {
-        let original = &state.hosts["h2"].contents[*volume];
+        let original = &state.hosts[before[1].0].contents[*volume];
         assert!(state.hosts[node].contents[*volume].is_superset(original), "{output}");
     }
     let record = &state.records().deployments["db"];
@@ -79,6 +82,43 @@ fn a_slot_joins_another_after_any_fault() {
                 check(&start, &succeeds(&failed.state, Command::Save, &file).await);
             }
         }
+    });
+}
+
+#[test]
+fn a_slot_leaves_another_after_any_fault() {
+    with_paused_clock(async {
+        let file = File::new(members("one"));
+        let start = succeeds(&deployed(&file).await, JOIN, &file).await.state;
+        let moved = succeeds(&start, LEAVE, &file).await;
+        assert_eq!(check(&start, &moved), "h2");
+        assert_eq!(moved.state.containers().count(), 2, "{}", moved.output);
+        let again = succeeds(&moved.state, Command::Save, &file).await;
+        assert!(again.output.contains("up to date"), "{}", again.output);
+
+        for (number, fault) in fault_points(&moved) {
+            let failed = run_unwatched(&start, LEAVE, &file, Some((number, fault))).await;
+            println!("{fault:?} at {}", failed.steps[number].0);
+            if failed.output.contains("was rolled back") {
+                assert_eq!(check(&start, &failed), "h1");
+            }
+            let repeated = succeeds(&failed.state, LEAVE, &file).await;
+            assert_eq!(check(&start, &repeated), "h2");
+            assert_eq!(repeated.state.containers().count(), 2, "{}", repeated.output);
+            if fault == Fault::Death {
+                check(&start, &succeeds(&failed.state, Command::Save, &file).await);
+            }
+        }
+    });
+}
+
+#[test]
+fn slots_stay_together_below_level_7() {
+    with_paused_clock(async {
+        let file = File::new(members("one"));
+        let mut start = succeeds(&deployed(&file).await, JOIN, &file).await.state;
+        start.level = 6;
+        fails(&start, LEAVE, &file, &["stops 2 replicas together"]).await;
     });
 }
 

@@ -12,6 +12,7 @@ use deploy::{Operation, Output, UpOptions, VolumeState, VolumeStatus};
 use super::drain::{movable_projects, vacate};
 use super::releases::replay;
 use crate::services::hosts::{list_volumes, printer, require_manager};
+use crate::services::volume::slot_name;
 use crate::terminal::output::Io;
 
 /// Moves the replicas off a node, drains it, and removes the stacks' other containers from it. It
@@ -165,7 +166,7 @@ async fn check_no_data(
         let state = client.project(project).await?;
         let is_defined = state.services.iter().any(|own| own.name.eq_ignore_ascii_case(service));
         if nodes.contains_key(node) || is_defined && record.data.len() == 1 {
-            commands.insert(move_command(record, node, &volumes));
+            commands.insert(move_commands(record, node, &volumes));
         } else {
             failure = failure
                 .because_of(format!("{project}_{service} has left data that no replica uses"));
@@ -175,8 +176,14 @@ async fn check_no_data(
     Err(failure.into())
 }
 
-fn move_command(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> String {
+/// One command for each slot if the node has several, so that they stop in turn.
+fn move_commands(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> String {
     let service = format!("{}_{}", record.project, record.service);
+    let slots = Vec::from_iter(record.slots.iter().filter(|(_, holder)| *holder == node));
+    if slots.len() > 1 {
+        let names = slots.into_iter().map(|(slot, _)| slot_name(&service, *slot));
+        return names.map(|name| format!("overlayd volume move {name} --to NODE\n")).collect();
+    }
     let own = volumes
         .iter()
         .filter(|volume| volume.services.iter().any(|user| user.eq_ignore_ascii_case(&service)));
