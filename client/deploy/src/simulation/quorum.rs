@@ -128,6 +128,22 @@ fn a_rollout_counts_the_replicas_of_other_hosts() {
 }
 
 #[test]
+fn a_rollout_takes_no_replica_of_unknown_health_for_healthy() {
+    let file = |page| {
+        let volumes = json!([{"type": "volume", "target": "/data"}]);
+        let deploy = json!({"replicas": 3});
+        let mut db = service(page, json!({"volumes": volumes, "deploy": deploy}));
+        db["network_mode"] = "host".into();
+        db.as_object_mut().expect("a service").remove("networks");
+        File::new(json!({"services": {"db": db}}))
+    };
+    with_paused_clock(async {
+        let state = deployed(&file("one")).await;
+        assert_refused(&state, Command::Rollout, &file("two"), "only `overlayd up` can read").await;
+    });
+}
+
+#[test]
 fn parallelism_includes_the_missing_replicas() {
     with_paused_clock(async {
         for parallelism in [2, 0] {
