@@ -296,8 +296,11 @@ fn is_outside(state: &ClusterState, text: &str) -> bool {
             .any(|name| !members(state, network, &Party::Named(name.into())).is_empty())
     };
     let has_service = |network| outside(state, network, &Party::Named(name.clone())).is_some();
-    !state.networks.values().any(has_members)
-        && replicas_named(state, &name).is_empty()
+    let is_replica = state.deployments.values().any(|deployment| {
+        name.starts_with(&format!("{}_{}.", deployment.project, deployment.service))
+    });
+    !is_replica
+        && !state.networks.values().any(has_members)
         && (name.contains('.') || state.networks.values().any(has_service))
 }
 
@@ -391,14 +394,24 @@ mod tests {
         let db = cluster.endpoint(0, app, "shop-db-1", "10.0.0.3");
         let labels = [(PROJECT, "shop"), (SERVICE, "db"), (STARTED_BY_UP, "1")];
         cluster.body(db).labels.extend(labels.map(|(key, value)| (key.into(), value.into())));
+        let deployment = gossip::Deployment {
+            project: "shop".into(),
+            service: "db".into(),
+            ..Default::default()
+        };
+        cluster.state.deployments.insert(gossip::Deployment::key_of("shop", "db"), deployment);
         let [from, to] = ["cron", "shop-db-1"].map(|name| Party::Named(name.into()));
         let policy = PolicyBody::new(app, from, to, [].into());
         cluster.state.policies.insert(policy.id(), policy);
 
-        for to in ["shop_db.host0", "app/shop_db.host0", "shop-db-1"] {
+        let ask = |to: &str| {
             let request =
                 PolicyTest { network: None, from: "web".into(), to: to.into(), port: None };
-            let verdict = test(&cluster.state, &request).expect("both exist");
+            test(&cluster.state, &request)
+        };
+        assert_eq!(ask("shop_db.stopped").expect_err("no endpoint").code, ErrorCode::UnknownParty);
+        for to in ["shop_db.host0", "app/shop_db.host0", "shop-db-1"] {
+            let verdict = ask(to).expect("both exist");
             assert!(verdict.reason.starts_with("web cannot reach shop_db.host0"), "{verdict:?}");
         }
     }

@@ -72,7 +72,7 @@ fn unidentified(state: &ClusterState, endpoint: &Endpoint, now_unix_ms: u64) -> 
         let message = format!("outbound traffic of {name} is blocked: Docker has not reported its name and labels, which decide its allow_to");
         let hint = "check that the agent can reach Docker's API socket, or restart the container";
         let subject = format!("endpoint/{}", full_name(endpoint, state));
-problem(ProblemCode::AllowToUnidentified, message, hint).subject(subject)
+        problem(ProblemCode::AllowToUnidentified, message, hint).subject(subject)
     })
 }
 

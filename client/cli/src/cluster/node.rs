@@ -12,7 +12,6 @@ use super::node_data::NodeData;
 use super::provision::{self, AddArgs, UpgradeArgs};
 use super::{node_update, recovery};
 use crate::node_lookup::{find, find_or_self};
-use crate::remote::name_host;
 use crate::services::hosts::{SshArgs, printer};
 use crate::services::listings::{self, ListArgs};
 use crate::services::stack::flags::RunArgs;
@@ -173,7 +172,10 @@ pub(crate) async fn run(
         NodeCommand::Ls(args) => listings::nodes::ls(client, args, table, io).await,
         NodeCommand::Inspect { node, format } => {
             let nodes = client.nodes().await?;
-            format.print(find_or_self(&nodes, &node)?, |node| name_host(client, &details(node)), io)
+            // Under `-H`, "this node" would read as the user's machine.
+            let is_local = deploy::Manager::for_client(client).is_none();
+            let text = |node: &Node| details(&Node { this: node.this && is_local, ..node.clone() });
+            format.print(find_or_self(&nodes, &node)?, text, io)
         }
         NodeCommand::Add(args) => provision::add(client, *args, io).await,
         NodeCommand::Upgrade(args) => provision::upgrade(client, args, io).await,

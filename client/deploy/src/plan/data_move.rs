@@ -3,7 +3,7 @@
 //! The ordinary planner gets that later state. It then starts the services on the new node, or
 //! refuses that before anything has changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
@@ -28,15 +28,17 @@ pub(crate) struct MovingGroup {
     from: Option<String>,
     /// Their keys, each after those that it depends on.
     pub(crate) keys: Vec<String>,
-    /// The slot that moves, if the others on its node can stay.
+    /// The slot that moves or is adopted, if the others on its node stay as they are.
     pub(crate) slot: Option<u32>,
 }
 
 /// Finds the services that have the subject of a move, and those that must stay beside them.
+/// `records_slot` says whether the cluster can record the move of a single slot.
 pub(crate) fn group(
     project: &Project,
     world: &World,
     options: &MoveOptions,
+    records_slot: bool,
 ) -> Result<MovingGroup, Failure> {
     let scope = Scope::default();
     let observe = |service| avoid(Observed::new(service, world, &scope, &BTreeSet::new()));
@@ -48,7 +50,7 @@ pub(crate) fn group(
         if is_volume {
             mounts_volume(of, subject, &options.to, possible_slots(of))
         } else {
-            full_name(of).eq_ignore_ascii_case(subject) || subject_slot(of, subject).is_some()
+            full_name(of).eq_ignore_ascii_case(subject) || subject_slot(of, options).is_some()
         }
     }));
     if members.is_empty() {
@@ -59,7 +61,7 @@ pub(crate) fn group(
         ))
         .hint("choose a volume that `overlayd volume ls` shows as in use"));
     }
-    let slot = members.iter().find_map(|of| subject_slot(of, subject));
+    let slot = members.iter().find_map(|of| subject_slot(of, options));
     let mut holders = BTreeSet::new();
     let mut active = BTreeSet::new();
     for of in &members {
@@ -88,11 +90,27 @@ pub(crate) fn group(
         members.push(next);
     }
     let ordered = all.iter().filter(|of| members.iter().any(|member| member.key == of.key));
-    let can_leave = |slot: &u32| {
-        from.is_some_and(|node| members.iter().all(|of| can_leave_alone(of, *slot, node)))
+    // Lost data is adopted in place.
+    let node = from.unwrap_or(&options.to);
+    let has_siblings = |slot: &u32| {
+        let mut recorded = members.iter().flat_map(|of| slots::recorded(of));
+        recorded.any(|(other, holder)| other != *slot && holder == node)
     };
+    let mut slot = slot.filter(has_siblings);
+    if let Some(number) = slot.filter(|_| node != options.to)
+        && let Some(reason) = members.iter().find_map(|of| tie(of, number, node, records_slot))
+    {
+        if !is_volume {
+            return Err(Failure::new(format!(
+                "cannot move {subject} without the other slots on {node}"
+            ))
+            .because_of(reason)
+            .hint(format!("to move them all, name the service instead, and add `--from {node}`")));
+        }
+        slot = None;
+    }
     Ok(MovingGroup {
-        slot: slot.filter(can_leave),
+        slot,
         from: from.map(str::to_owned),
         keys: ordered.map(|of| of.key.to_owned()).collect(),
     })
@@ -102,28 +120,38 @@ fn full_name(of: &Observed<'_>) -> String {
     format!("{}_{}", of.service.project, of.key)
 }
 
-/// The one slot that has `subject` as its name, such as `shop_db.2`, or as its volume.
-fn subject_slot(of: &Observed<'_>, subject: &str) -> Option<u32> {
+/// The one slot that has the subject as its name, such as `shop_db.2`, or as its volume.
+fn subject_slot(of: &Observed<'_>, options: &MoveOptions) -> Option<u32> {
+    let MoveOptions { subject, to, .. } = options;
     let service = &full_name(of);
-    let mut found = slots::recorded(of).filter(|&(slot, node)| {
+    let recorded = BTreeMap::from_iter(slots::recorded(of));
+    let mut found = possible_slots(of).into_iter().flatten().filter(|&slot| {
+        let node = recorded.get(&slot).copied().unwrap_or(to);
         let name = ReplicaName { service, slot: Some(slot), is_standby: false, node };
         name.to_string().eq_ignore_ascii_case(subject)
             || mounts_volume(of, subject, node, [Some(slot)].into())
     });
-    let (slot, _) = found.next()?;
+    let slot = found.next()?;
     found.next().is_none().then_some(slot)
 }
 
-/// Whether `slot` shares `node` with other replicas, and none of its data with them.
-fn can_leave_alone(of: &Observed<'_>, slot: u32, node: &str) -> bool {
-    let service = of.service;
+/// The reason why `slot` cannot leave `node` without the service's other slots, if there is one.
+fn tie(of: &Observed<'_>, slot: u32, node: &str, records_slot: bool) -> Option<String> {
+    let Observed { key, service, .. } = of;
     let slots = slots_on(of, node);
-    service.kind == Kind::Server
-        && slots.contains(&Some(slot))
-        && slots.len() > 1
-        && slots.len() == of.recorded(node)
-        && common_data(service).is_none()
-        && unportable_target(service).is_none()
+    if let Some(mount) = common_data(service) {
+        Some(format!("the replicas of {key} share the {mount}"))
+    } else if let Some(target) = unportable_target(service) {
+        Some(format!("{key} has anonymous volumes at {}", escape_untrusted(target)))
+    } else if service.kind != Kind::Server || !slots.contains(&Some(slot)) || slots.len() < 2 {
+        Some(format!("{key} must move too, and is a job or has other slots there"))
+    } else if slots.len() != of.recorded(node) {
+        Some(format!("{key} has a slot there that was scaled away"))
+    } else if !records_slot {
+        Some("that needs protocol level 7, which `overlayd cluster raise-level` reaches".into())
+    } else {
+        None
+    }
 }
 
 /// A mount whose data all slots on a node would share.
@@ -272,7 +300,7 @@ fn check_target(of: &Observed<'_>, route: &PendingMove) -> Result<(), Failure> {
     let is_placed = service.kind == Kind::Server && of.recorded(to) > 0;
     let has_replica = is_placed || of.containers.iter().any(|own| own.node == to);
     let has_data = data::known_nodes(of).contains(to);
-    if service.has_slots() && from != to && (has_replica || has_data) {
+    if service.has_slots() && (from != to || route.slot.is_some()) && (has_replica || has_data) {
         return check_siblings(of, route, failure);
     }
     if has_replica {
@@ -482,7 +510,7 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
 }
 
 fn apply(planned: &DataMove, world: &mut World) {
-    let PendingMove { from, to, services, .. } = &planned.route;
+    let PendingMove { from, to, services, slot } = &planned.route;
     world.moves = planned.committed();
     follow_pending(world);
     for (name, node) in &mut world.nodes {
@@ -499,6 +527,7 @@ fn apply(planned: &DataMove, world: &mut World) {
         if from == to {
             record.data.entry(to.clone()).or_default();
             record.lost_data.clear();
+            record.slots.extend(slot.map(|slot| (slot, to.clone())));
         } else {
             planned.unlist(record);
         }

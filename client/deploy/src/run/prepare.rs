@@ -110,14 +110,13 @@ impl Prepared {
             move_marks::observe_foreign(cluster, &fleet, &project, &mut world, !local_only);
         Box::pin(foreign).await?;
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
-        let mut group =
-            move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;
-        // An earlier level cannot record the slot.
-        if let Some(group) = group.as_mut().filter(|group| group.slot.is_some())
-            && cluster.retry(|| cluster.agent.level()).await? < Some(Level::PATHS.0)
-        {
-            group.slot = None;
-        }
+        let group = match move_options {
+            Some(options) => {
+                let level = cluster.retry(|| cluster.agent.level()).await?;
+                Some(data_move::group(&project, &world, options, level >= Some(Level::PATHS.0))?)
+            }
+            None => None,
+        };
         let mut scope = match &input.replay {
             Some(replay) => replay.scope(&mut project, &world),
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },

@@ -113,12 +113,28 @@ fn a_slot_leaves_another_after_any_fault() {
 }
 
 #[test]
+fn a_slot_whose_new_host_is_lost_adopts_its_old_copy_beside_another() {
+    with_paused_clock(async {
+        let file = File::new(members("one"));
+        let start = succeeds(&deployed(&file).await, JOIN, &file).await.state;
+        let mut lost = succeeds(&start, LEAVE, &file).await.state;
+        super::histories::hosts::remove(&mut lost, "h2");
+        fails(&lost, Command::Save, &file, &["old copy of shop_data-2"]).await;
+
+        let adopted = succeeds(&lost, Command::AdoptData("db.2", "h1"), &file).await;
+        assert_eq!(check(&start, &adopted), "h1");
+        let again = succeeds(&adopted.state, Command::Save, &file).await;
+        assert!(again.output.contains("up to date"), "{}", again.output);
+    });
+}
+
+#[test]
 fn slots_stay_together_below_level_7() {
     with_paused_clock(async {
         let file = File::new(members("one"));
         let mut start = succeeds(&deployed(&file).await, JOIN, &file).await.state;
         start.level = 6;
-        fails(&start, LEAVE, &file, &["stops 2 replicas together"]).await;
+        fails(&start, LEAVE, &file, &["without the other slots on h1", "level 7"]).await;
     });
 }
 

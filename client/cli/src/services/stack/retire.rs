@@ -180,7 +180,8 @@ async fn check_no_data(
 fn move_commands(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> String {
     let service = format!("{}_{}", record.project, record.service);
     let slots = Vec::from_iter(record.slots.iter().filter(|(_, holder)| *holder == node));
-    if slots.len() > 1 {
+    if slots.len() > 1 && record.nodes.get(node).is_some_and(|count| *count as usize == slots.len())
+    {
         let names = slots.into_iter().map(|(slot, _)| slot_name(&service, *slot));
         return names.map(|name| format!("overlayd volume move {name} --to NODE\n")).collect();
     }
