@@ -144,13 +144,17 @@ fn pair<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>], completed: &Tasks) 
     let (duplicates, mut running): (_, Vec<_>) = running
         .into_iter()
         .partition(|old| is_unique && old.slot.is_some_and(|slot| !taken.insert(slot)));
-    let mut parked = parked.into_iter();
+    let has_replica = |slot| replicas.iter().any(|replica| replica.slot == Some(slot));
     // A replica without a slot chooses first, or it could inherit from a parked container a slot
     // that still runs.
     open.sort_by_key(|(replica, _)| replica.slot.is_some());
     for (replica, old) in open {
         running.sort_by_key(|container| (container.node == replica.node, container.condition()));
-        *old = running.pop().or(*old).or_else(|| parked.next());
+        // A rollback would start another slot's container beside that slot's own, on its data.
+        let is_free = |old: &mut &Container| {
+            !is_unique || old.slot == replica.slot || !old.slot.is_some_and(has_replica)
+        };
+        *old = running.pop().or(*old).or_else(|| parked.extract_if(.., is_free).next());
     }
     Pairing { duplicates, predecessors, surplus: running }
 }

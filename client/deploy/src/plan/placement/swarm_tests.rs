@@ -3,7 +3,7 @@
 use compose::{Attribute, Constraint};
 use serde_json::json;
 
-use crate::model::{CONTRACT_LABEL, Service};
+use crate::model::{CONTRACT_LABEL, Container, Health, Service, State};
 use crate::plan::simulation::{
     Cluster, NODES, cpus, hostname, stateless, swarm, with_default_failover, with_slot_volume,
 };
@@ -30,6 +30,25 @@ fn replicas_spread_by_their_own_number_and_then_by_all_containers() {
     cluster.node("h1").capacity.other_containers = 9;
     up(&mut cluster);
     assert_eq!(["a", "b", "web"].map(|key| nodes(&cluster, key)), ["h2", "h3", "h1 h2 h3"]);
+}
+
+#[test]
+fn a_stopped_slot_does_not_replace_the_parked_container_of_another() {
+    let mut cluster = Cluster::new([with_slot_volume("db", 2)]);
+    up(&mut cluster);
+    cluster.host("h1").containers[0].state = State::Exited(0);
+    let second = &mut cluster.host("h2").containers;
+    second[0].health = Some(Health::Unhealthy);
+    let stopped = Container { id: "parked".into(), state: State::Exited(0), ..second[0].clone() };
+    second.push(Container { parked: true, ..stopped });
+
+    let plan = cluster.plan().expect("a plan");
+    let service = &plan.waves[0][0];
+    for step in &service.steps {
+        let node = step.new.as_ref().expect("no removal").place().0;
+        assert!(step.old.iter().all(|old| old.node == node), "{step:?}");
+    }
+    assert_eq!(Vec::from_iter(service.garbage.iter().map(|old| &old.id)), ["parked"]);
 }
 
 #[test]
