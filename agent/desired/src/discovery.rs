@@ -166,7 +166,7 @@ fn header(network: &Network) -> shown::Network {
 }
 
 fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
-    let Entry { endpoint, service, details, is_running, .. } = entry;
+    let Entry { endpoint, service, details, is_running, awaits_configuration, .. } = entry;
     let body = &endpoint.body;
     let healthy = state.health.get(&body.id).map(|known| known.health == Health::Healthy);
     let is_usable =
@@ -175,7 +175,7 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
         name: details.name,
         image: Some(details.image).filter(|image| identity::is_image(image)).unwrap_or_default(),
         started_ms: details.started_unix_ms,
-        running: is_running,
+        running: is_running || awaits_configuration,
         // Traefik skips an unhealthy container, even if its service disables the health check.
         healthy: healthy.filter(|healthy| *healthy || !is_running),
         task_labels: service

@@ -100,7 +100,9 @@ pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
             let withheld = stack.startup.credential_labels.entry(key.clone()).or_default();
             withheld.insert(label.key.clone());
             let of_service = node.get("deploy").and_then(|deploy| deploy.get("labels"));
-            if of_service.is_some_and(|labels| labels.get(&label.key).is_some()) {
+            if stack.startup.dialect == Dialect::Swarm && is_read_by_caddy(node, label) {
+                findings.strict_error(&label.place, message(&label.key)).hint(HINT);
+            } else if of_service.is_some_and(|labels| labels.get(&label.key).is_some()) {
                 let message = format!(
                     "label `{}` looks like a credential, so no listing and no discovery socket shows it",
                     label.key
@@ -122,6 +124,14 @@ fn credentials(owner: &Node) -> impl Iterator<Item = &Entry> {
     owner.map().into_iter().flat_map(labels).filter(move |label| {
         let value = label.node.scalar().filter(|_| !label.node.is_null()).unwrap_or_default();
         is_marked(owner, label) || is_credential(&label.key, value)
+    })
+}
+
+/// Whether a template in another label reads this one, and would be empty without it.
+fn is_read_by_caddy(owner: &Node, label: &Entry) -> bool {
+    owner.map().into_iter().flat_map(labels).any(|other| {
+        let template = other.node.scalar().unwrap_or_default();
+        proxy_labels::caddy_reads_label(&other.key, template, &label.key)
     })
 }
 

@@ -42,6 +42,10 @@ pub(crate) struct SocketContext<'a> {
     pub(crate) is_replay: bool,
     /// The networks by name. Only caddy-docker-proxy's socket depends on them.
     pub(crate) networks: BTreeMap<String, KnownNetwork>,
+    /// Whether a host may still run 0.5.0. It is determined only for caddy-docker-proxy.
+    pub(crate) has_old_hosts: bool,
+    /// The result of [`caddy::unserved_label`] for the stack.
+    pub(crate) unserved_label: Option<(String, String)>,
 }
 
 /// The socket of a service's new containers.
@@ -70,11 +74,16 @@ impl SocketContext<'_> {
                 .map_err(|failure| failure.within("`x-overlayd.docker_socket`"));
         }
         let recognised = self.recognised();
-        if self.usage == Usage::Caddy && recognised.socket.is_some() {
-            self.require(caddy::check_prefix(self.service, &self.networks))?;
+        if self.usage == Usage::Caddy
+            && let Some(socket) = &recognised.socket
+        {
             if let Some(kept) = self.keep_caddys_network()? {
                 return Ok(kept);
             }
+            if let Some(kept) = self.keep_caddys_host(socket)? {
+                return Ok(kept);
+            }
+            self.require(self.check_caddy(socket))?;
         }
         let Some(socket) = &recognised.socket else {
             let Some(socket) = self.inherited() else {
@@ -145,6 +154,43 @@ impl SocketContext<'_> {
         Ok(Some(Choice::replaced(network, Some(&format!("{problem}; {remedy}")))))
     }
 
+    /// A Caddy with Docker's socket may serve containers that the Swarm socket lacks, so its file
+    /// must decide.
+    fn keep_caddys_host(&self, socket: &str) -> Result<Option<Choice>, Failure> {
+        let has_dockers = |old: &&Container| {
+            old.label(MOUNTED_SOCKET).is_none() && old.label(STATED_LABEL).is_none()
+        };
+        if socket != SWARM_SOCKET
+            || self.containers.is_empty()
+            || !self.containers.iter().all(has_dockers)
+        {
+            return Ok(None);
+        }
+        let problem = "it has Docker's socket, which shows only its host's containers";
+        let remedy = format!(
+            "{STATE_SWARM} for the Swarm stacks on all hosts, or `docker_socket: host` to keep the \
+             containers of Compose and `docker run`"
+        );
+        self.refuse_if_changed(Failure::new(problem).hint(&remedy))?;
+        Ok(Some(Choice::unchanged(format!("{problem}; {remedy}"))))
+    }
+
+    /// Refuses the settings and labels of caddy-docker-proxy that `socket` cannot serve.
+    fn check_caddy(&self, socket: &str) -> Result<(), Failure> {
+        caddy::check_prefix(self.service, &self.networks)?;
+        if socket != SWARM_SOCKET {
+            return caddy::check_network(self.service, socket, &self.networks);
+        }
+        if self.has_old_hosts {
+            caddy::check_old_hosts(self.service)?;
+        }
+        let Some((service, label)) = &self.unserved_label else { return Ok(()) };
+        let label = escape_untrusted(label);
+        Err(Failure::new(format!("Caddy could not evaluate label {label} of service {service}"))
+            .because_of("the Swarm socket shows no image and no ports of a container")
+            .hint("write the value into the label"))
+    }
+
     /// The socket that an earlier run has recognised, unless the service is known to need Docker's
     /// now. A configuration that cannot be read today is no reason to hand that one out.
     fn inherited(&self) -> Option<&str> {
@@ -174,8 +220,8 @@ impl SocketContext<'_> {
             DockerSocket::Network(network) => self.network(network)?,
         };
         mount::check(self.service)?;
-        if self.usage == Usage::Caddy && socket != SWARM_SOCKET {
-            self.require(caddy::check_network(self.service, socket, &self.networks))?;
+        if self.usage == Usage::Caddy {
+            self.require(self.check_caddy(socket))?;
         }
         let hidden = "its network's socket hides all but the proxy labels and `discovery_labels`; add \
             those that its clients filter by, or a negative filter matches everything";

@@ -14,6 +14,23 @@ pub fn matches(key: &str, extra: &BTreeSet<String>) -> bool {
     })
 }
 
+/// The fields, functions and strings between the braces of a label, if it is one of Caddy's.
+pub fn caddy_template_words<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
+    if !key.starts_with("caddy") {
+        return Vec::new();
+    }
+    let openings = value.split("{{").skip(1);
+    let actions = openings.filter_map(|rest| Some(rest.split_once("}}")?.0));
+    actions.flat_map(|action| action.split([' ', '\n', '(', ')', '|', '$', '"', '`'])).collect()
+}
+
+/// Whether a label of Caddy's reads the label `other`, as a field or with `index`.
+pub fn caddy_reads_label(key: &str, value: &str, other: &str) -> bool {
+    caddy_template_words(key, value).into_iter().any(|word| {
+        word == other || word.split_once(".Labels.").is_some_and(|(_, field)| field == other)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

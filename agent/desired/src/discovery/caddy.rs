@@ -3,6 +3,7 @@
 
 use gossip::ClusterState;
 use gossip::service::Service;
+use types::proxy_labels::{caddy_reads_label, caddy_template_words};
 
 use super::is_in_swarm_stack;
 use super::traefik::Labels;
@@ -23,8 +24,11 @@ pub(super) fn task_labels(
     let swarm = spec.swarm.as_ref().filter(|_| is_in_swarm_stack(state, service))?;
     let (mut of_service, of_containers) = swarm.split_labels(&spec.labels);
     of_service.retain(|key, _| key.starts_with(PREFIX));
-    let needs_container = |word: &str| CONTAINER_WORDS.iter().any(|own| word.starts_with(own));
-    if of_service.is_empty() || template_words(&of_service).any(needs_container) {
+    let needs_container = of_service
+        .iter()
+        .flat_map(|(key, value)| caddy_template_words(key, value))
+        .any(|word| CONTAINER_WORDS.iter().any(|own| word.starts_with(own)));
+    if of_service.is_empty() || needs_container {
         return None;
     }
     let mut labels = shown.clone();
@@ -39,9 +43,7 @@ pub(super) fn task_labels(
 
 /// Whether a template in a service's `labels` reads the label `key`, as a field or with `index`.
 pub(super) fn reads_label(labels: &Labels, key: &str) -> bool {
-    template_words(labels).any(|word| {
-        word == key || word.split_once(".Labels.").is_some_and(|(_, field)| field == key)
-    })
+    labels.iter().any(|(own, value)| caddy_reads_label(own, value, key))
 }
 
 /// Whether a service's `labels` ask a controller to configure its tasks. Any prefix is possible.
@@ -49,10 +51,9 @@ pub(super) fn is_controlled_server(labels: &Labels) -> bool {
     labels.keys().any(|key| key.ends_with("_controlled_server"))
 }
 
-/// The fields, functions and strings between the braces in Caddy's labels.
-fn template_words(labels: &Labels) -> impl Iterator<Item = &str> {
-    let values = labels.iter().filter(|(key, _)| key.starts_with(PREFIX)).map(|(_, value)| value);
-    let openings = values.flat_map(|value| value.split("{{").skip(1));
-    let actions = openings.filter_map(|rest| Some(rest.split_once("}}")?.0));
-    actions.flat_map(|action| action.split([' ', '\n', '(', ')', '|', '$', '"', '`']))
+/// Whether a Swarm stack's service has that label under `labels`, and so on its containers.
+pub(super) fn has_controlled_containers(service: &Service) -> bool {
+    let spec = &service.body.spec;
+    let Some(swarm) = &spec.swarm else { return false };
+    is_controlled_server(&spec.labels) && is_controlled_server(&swarm.split_labels(&spec.labels).1)
 }

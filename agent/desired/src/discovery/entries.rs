@@ -6,6 +6,7 @@ use api::compose::SERVICE;
 use gossip::service::{Backend, Health, HealthGate, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, ContainerDetails, Endpoint, EndpointId, Network, NetworkSettings};
 
+use super::{caddy, swarm};
 use crate::Unreachable;
 use crate::addresses::{Rings, claim_states_of};
 use crate::services::Ineligible;
@@ -21,6 +22,8 @@ pub(super) struct Entry<'a> {
     pub(super) is_trusted: bool,
     /// Whether proxies may send requests to it.
     pub(super) is_running: bool,
+    /// Whether Caddy's controller must find it among the containers before it can get requests.
+    pub(super) awaits_configuration: bool,
 }
 
 /// The identified containers with a valid address, in order of priority: those of trusted hosts,
@@ -40,8 +43,10 @@ pub(super) fn of_network<'a>(
         let Some(mut details) = details(endpoint) else { continue };
         let (service, backend) = backends.get(&id).copied().unzip();
         let health = state.health.get(&id);
+        let obstacle =
+            backend.and_then(|backend| Ineligible::for_backend(&backend, claim, unreachable));
         let is_eligible = match backend {
-            Some(backend) => Ineligible::for_backend(&backend, claim, unreachable).is_none(),
+            Some(_) => obstacle.is_none(),
             None => {
                 health.is_none_or(|known| known.health == Health::Healthy && !known.draining)
                     && !state.drained.contains(&endpoint.node)
@@ -60,7 +65,18 @@ pub(super) fn of_network<'a>(
         }
         let is_running = is_eligible && !awaits_health && !endpoint.body.is_one_off();
         let is_trusted = state.is_manager(endpoint.node) || state.settings.workers_may.discovery;
-        entries.push(Entry { endpoint, service, details, is_trusted, is_running });
+        let awaits_configuration = service.is_some_and(caddy::has_controlled_containers)
+            && obstacle.as_ref().is_none_or(swarm::is_not_ready_yet)
+            && !unreachable.has(endpoint)
+            && !endpoint.body.is_one_off();
+        entries.push(Entry {
+            endpoint,
+            service,
+            details,
+            is_trusted,
+            is_running,
+            awaits_configuration,
+        });
     }
     entries.sort_by_key(|entry| {
         (!entry.is_trusted, entry.service.is_none(), entry.details.created_unix_ms)

@@ -68,10 +68,11 @@ pub(super) fn view(
         .into_iter()
         .map(|(service, swarm)| (swarm_id(service.id.as_bytes()), scope.service(service, swarm)))
         .collect();
-    make_task_ids_unique(&mut services);
+    let nodes = scope.nodes();
+    make_task_ids_unique(&mut services, &nodes);
     stand_ins::add_to_services(&mut services);
     let networks = networks.iter().map(|network| (network.settings.name.clone(), header(network)));
-    Swarm { services, nodes: scope.nodes(), networks: networks.collect() }
+    Swarm { services, nodes, networks: networks.collect() }
 }
 
 /// The part of the cluster that one socket shows.
@@ -165,7 +166,7 @@ impl<'a> Scope<'a> {
             let obstacle = Ineligible::for_backend(&backend, *claim, self.unreachable);
             // Without its preferred network, Traefik would use an address that it cannot reach.
             task.is_running &= obstacle.is_none();
-            task.awaits_configuration &= obstacle.as_ref().is_none_or(is_before_service);
+            task.awaits_configuration &= obstacle.as_ref().is_none_or(is_not_ready_yet);
             let network = &self.state.networks[&body.network];
             task.attachments.extend(attachment(network, body.addresses()));
         }
@@ -199,18 +200,27 @@ impl<'a> Scope<'a> {
 }
 
 /// Whether a container with this obstacle may get requests as soon as it is ready.
-fn is_before_service(obstacle: &Ineligible) -> bool {
+pub(super) fn is_not_ready_yet(obstacle: &Ineligible) -> bool {
     matches!(obstacle, Ineligible::Starting | Ineligible::Unhealthy | Ineligible::NoWeight)
 }
 
 /// Replaces each ID that several tasks claim, because a node chooses the IDs in its tasks' names.
-fn make_task_ids_unique(services: &mut BTreeMap<String, shown::Service>) {
+/// If only one of them is on a manager, that one keeps it.
+fn make_task_ids_unique(
+    services: &mut BTreeMap<String, shown::Service>,
+    nodes: &BTreeMap<String, Node>,
+) {
+    let is_on_manager = |task: &Task| nodes.get(&task.node).is_some_and(|node| node.is_manager);
     let mut claimants = BTreeMap::<String, Vec<&mut Task>>::new();
     for task in services.values_mut().flat_map(|service| &mut service.tasks) {
         claimants.entry(task.id.clone()).or_default().push(task);
     }
     for tasks in claimants.into_values().filter(|tasks| tasks.len() > 1) {
+        let has_owner = tasks.iter().filter(|task| is_on_manager(task)).count() == 1;
         for (index, task) in tasks.into_iter().enumerate() {
+            if has_owner && is_on_manager(task) {
+                continue;
+            }
             task.id = swarm_id(format!("{} {index}", task.id).as_bytes());
         }
     }

@@ -10,7 +10,7 @@ use keeper_types::discovery::{Container, Network};
 use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
 
 use super::identity::derived_id;
-use super::swarm;
+use super::{caddy, swarm};
 use crate::Unreachable;
 
 /// Whether a container on `node` mounts the socket, or is about to. Other nodes are spared the work.
@@ -47,9 +47,10 @@ pub(super) fn view(state: &ClusterState, unreachable: &Unreachable, local: NodeI
 fn container(service: &Service, task: &Task) -> Container {
     let mut labels = service.container_labels.clone();
     labels.insert("com.docker.swarm.service.name".into(), service.name.clone());
+    let awaits_configuration = task.awaits_configuration && caddy::is_controlled_server(&labels);
     Container {
         name: service.task_name(task),
-        running: task.is_running,
+        running: task.is_running || awaits_configuration,
         labels,
         attachments: task.attachments.clone(),
         ..Container::default()

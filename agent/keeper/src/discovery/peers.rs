@@ -25,8 +25,9 @@ pub(super) struct Peer {
     pub(super) container_id: Option<Arc<str>>,
     /// The process ID, if the process is Traefik itself and no socket proxy.
     pub(super) traefik_pid: Option<i32>,
-    /// Whether the process has listed the configs. caddy-docker-proxy does so before it lists the
-    /// containers, and only if it will list the services too.
+    /// Whether the process has listed the configs since `/info` last reported an inactive Swarm.
+    /// caddy-docker-proxy does so before it lists the containers, and only if it will list the
+    /// services too.
     pub(super) reads_services: Arc<AtomicBool>,
     container_queue: Arc<Mutex<()>>,
     process_queue: Arc<Mutex<()>>,

@@ -81,7 +81,13 @@ impl Session {
         let response = match (&request.method, path) {
             (&Method::GET | &Method::HEAD, ["_ping"]) => "OK".into_response(),
             (&Method::GET, ["version"]) => ok(encode(&documents::version())),
-            (&Method::GET, ["info"]) => ok(encode(&documents::info(&catalog))),
+            (&Method::GET, ["info"]) => {
+                // Caddy skips the services until a later answer reports an active Swarm.
+                if !catalog.has_swarm() {
+                    self.peer.reads_services.store(false, Ordering::Relaxed);
+                }
+                ok(encode(&documents::info(&catalog)))
+            }
             (&Method::GET, ["containers", "json"]) => {
                 self.list(&catalog, &viewer, Query::parse(query, CONTAINER_FILTERS)?).await
             }

@@ -10,7 +10,8 @@ const CONTAINER_LABELS: &str = ".TaskTemplate.ContainerSpec.Labels";
 /// Checks a merged Swarm file.
 pub(super) fn check(root: &Node, findings: &mut Findings) {
     let entries = |section| root.get(section).into_iter().flat_map(Node::entries);
-    let grants = entries("services").filter_map(|service| service.node.get("configs"));
+    let readers = entries("services").filter(|service| names_caddyfile(&service.node));
+    let grants = readers.filter_map(|service| service.node.get("configs"));
     let mounted =
         Vec::from_iter(grants.flat_map(Node::items).filter_map(|item| item.word("source")));
     for Entry { key, place, node } in entries("configs") {
@@ -39,6 +40,15 @@ pub(super) fn check(root: &Node, findings: &mut Findings) {
                 .hint("write the value into the label");
         }
     }
+}
+
+/// Whether the service gives Caddy the path of a Caddyfile, which may import other files.
+fn names_caddyfile(service: &Node) -> bool {
+    let environment = service.get("environment");
+    let commands = ["entrypoint", "command"].into_iter().filter_map(|key| service.get(key));
+    let mut arguments = commands.flat_map(Node::items).filter_map(Node::scalar);
+    environment.and_then(|variables| variables.word("CADDY_DOCKER_CADDYFILE_PATH")).is_some()
+        || arguments.any(|argument| argument.contains("--caddyfile-path"))
 }
 
 fn labels(owner: &Node) -> impl Iterator<Item = &Entry> {

@@ -254,10 +254,26 @@ fn what_caddy_could_read_only_from_swarm_is_refused() {
     let text = messages(&[&(web("") + config)]);
     assert!(text.contains("error: caddy-docker-proxy cannot find config `base`"), "{text}");
     assert!(text.contains("CADDY_DOCKER_CADDYFILE_PATH=/base"), "{text}");
-    assert_eq!(messages(&[&(web("configs: [base]") + config)]), "");
+    for (setting, is_refused) in [
+        ("command: docker-proxy", true),
+        ("command: docker-proxy --caddyfile-path /base", false),
+        ("environment: [CADDY_DOCKER_CADDYFILE_PATH=/base]", false),
+    ] {
+        let text = messages(&[&(web(&format!("configs: [base], {setting}")) + config)]);
+        assert_eq!(text.contains("error: "), is_refused, "{setting}: {text}");
+    }
     for (field, is_refused) in [("Image", true), ("Labels.site", false)] {
         let template = format!("{{{{.Spec.TaskTemplate.ContainerSpec.{field}}}}}");
         let text = messages(&[&web(&format!("deploy: {{labels: ['caddy={template}']}}"))]);
         assert_eq!(text.contains("error: label `caddy` reads"), is_refused, "{text}");
+    }
+}
+
+#[test]
+fn a_credential_that_a_caddy_template_reads_is_refused() {
+    for (read, is_refused) in [("auth.password", true), ("auth.user", false)] {
+        let site = format!(r#"caddy: '{{{{index .Spec.Labels "{read}"}}}}'"#);
+        let text = messages(&[&web(&format!("deploy: {{labels: {{auth.password: x, {site}}}}}"))]);
+        assert_eq!(text.contains("error: label `auth.password`"), is_refused, "{text}");
     }
 }

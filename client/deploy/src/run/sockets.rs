@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::types::{Network, NetworkUpdate};
 use compose::Stack;
-use gossip::proxy_labels;
+use gossip::{Level, proxy_labels};
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
@@ -15,7 +15,7 @@ use crate::host::operation::HostOperation;
 use crate::model::{Project, Service, World};
 use crate::output::all;
 use crate::plan::eligibility;
-use crate::sockets::caddy::KnownNetwork;
+use crate::sockets::caddy::{self, KnownNetwork};
 use crate::sockets::programs::{self, config_paths, host_path};
 use crate::sockets::usage::Usage;
 use crate::sockets::{Choice, SocketContext, mount};
@@ -69,10 +69,14 @@ impl Sockets<'_> {
         let usage = programs::usage(service, config.as_deref(), stack);
         let networks =
             if usage == Usage::Caddy { self.known_networks().await? } else { BTreeMap::new() };
+        let has_old_hosts = usage == Usage::Caddy
+            && self.cluster.retry(|| self.cluster.agent.level()).await? < Some(Level::PATHS.0);
         let situation = SocketContext {
             service,
             usage,
             networks,
+            has_old_hosts,
+            unserved_label: caddy::unserved_label(stack),
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),
             proxy: programs::socket_proxy(service, config.as_deref(), stack),
             is_replay: self.is_replay,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, escape_untrusted};
+use compose::Stack;
 use ipnet::IpNet;
 use types::proxy_labels;
 
@@ -89,6 +90,31 @@ pub(super) fn check_prefix(
     )))
 }
 
+/// Refuses the Swarm socket of a 0.5.0 host for a program that finds its networks by inspecting its
+/// own container. That socket does not know the container's full ID.
+pub(super) fn check_old_hosts(service: &Service) -> Result<(), Failure> {
+    let is_server = setting(service, "CADDY_DOCKER_MODE", "mode").as_deref() == Some("server");
+    if is_server || setting(service, INGRESS_NETWORKS, "ingress-networks").is_some() {
+        return Ok(());
+    }
+    Err(Failure::new("Caddy would find no upstreams")
+        .because_of("below protocol level 7, the Swarm socket may not show Caddy its own networks")
+        .hint(format!("set {INGRESS_NETWORKS} to its sites' networks, or upgrade all hosts first")))
+}
+
+/// A service of the stack and its container label, whose template reads what the Swarm socket's
+/// containers lack.
+pub(crate) fn unserved_label(stack: &Stack) -> Option<(String, String)> {
+    let is_unserved = |word: &str| UNSERVED_WORDS.iter().any(|start| word.starts_with(start));
+    stack.services.iter().find_map(|(name, service)| {
+        let (_, labels) = service.swarm.as_ref()?.split_labels(&service.labels);
+        let (key, _) = labels.into_iter().find(|(key, value)| {
+            proxy_labels::caddy_template_words(key, value).into_iter().any(is_unserved)
+        })?;
+        Some((name.clone(), key))
+    })
+}
+
 /// Whether it is a controller that routes to another network, which only its servers need to join.
 fn controls_sites_outside(service: &Service, network: &str) -> bool {
     let ingress = setting(service, INGRESS_NETWORKS, "ingress-networks");
@@ -111,3 +137,5 @@ fn variable(service: &Service, name: &str) -> Option<String> {
 }
 
 const INGRESS_NETWORKS: &str = "CADDY_INGRESS_NETWORKS";
+/// The fields and the function of a container's template that need its image or its ports.
+const UNSERVED_WORDS: [&str; 3] = [".Image", ".Ports", "lowestExposedPort"];

@@ -41,6 +41,8 @@ fn situation(service: &Service, usage: Usage) -> SocketContext<'_> {
         proxy: None,
         is_replay: false,
         networks: BTreeMap::new(),
+        has_old_hosts: false,
+        unserved_label: None,
     }
 }
 
@@ -254,7 +256,15 @@ fn caddys_settings_that_its_socket_cannot_serve_are_refused() {
         json!({"environment": environment, "x-overlayd": {"docker_socket": "default"}})
     };
     let prefix = |prefix: &str| json!({"environment": {"CADDY_DOCKER_LABEL_PREFIX": prefix}});
+    let stated = |socket: &str| {
+        let mut settings = prefix("private");
+        settings["x-overlayd"] = json!({"docker_socket": socket});
+        settings
+    };
     for (settings, refusal) in [
+        (stated("swarm"), Some("discovery_labels")),
+        (stated("default"), Some("discovery_labels")),
+        (stated("host"), None),
         (controller("CADDY_CONTROLLER_NETWORK", "10.200.200.0/24"), Some("servers")),
         (controller("CADDY_CONTROLLER_NETWORK", "10.0.0.0/8"), None),
         (controller("CADDY_INGRESS_NETWORKS", "control"), Some("sites")),
@@ -291,5 +301,52 @@ fn caddy_in_another_image_is_recognised_beside_its_deploy_labels() {
             read(json!({"environment": {variable: value}, "labels": {label: "x"}}));
         stack.services.get_mut("edge").expect("it exists").swarm = Some(SwarmService::default());
         assert_eq!(usage(&service, None, &stack), expected, "{variable} {label}");
+    }
+}
+
+#[test]
+fn a_caddy_with_dockers_socket_must_choose_before_it_gets_the_swarm_socket() {
+    let service = caddy_service(json!({}), &["other"]);
+    let choose = |version: &str, is_replay| {
+        let old = Container { version: Some(version.into()), ..Container::default() };
+        SocketContext { containers: vec![&old], is_replay, ..situation(&service, Usage::Caddy) }
+            .choose()
+    };
+    assert_eq!(choose("new", false).expect("a choice").socket, None);
+    assert_eq!(choose("old", true).expect("a choice").socket, None);
+    let refusal = choose("old", false).expect_err("a refusal");
+    assert!(format!("{refusal:?}").contains("docker_socket: host"));
+}
+
+#[test]
+fn caddy_must_name_its_networks_on_the_swarm_socket_of_an_old_host() {
+    for (command, other, is_refused) in [
+        ("docker-proxy", &["other"][..], true),
+        ("docker-proxy", &[], false),
+        ("--ingress-networks other", &["other"], false),
+        ("--mode server", &["other"], false),
+    ] {
+        let service = caddy_service(json!({"command": [command]}), other);
+        let context = SocketContext { has_old_hosts: true, ..situation(&service, Usage::Caddy) };
+        assert_eq!(context.choose().is_err(), is_refused, "{command} {other:?}");
+    }
+}
+
+#[test]
+fn a_containers_template_that_the_swarm_socket_cannot_serve_is_refused() {
+    for (template, other, is_refused) in [
+        ("{{upstreams (lowestExposedPort)}}", &["other"][..], true),
+        ("{{upstreams (lowestExposedPort)}}", &[], false),
+        ("{{upstreams 80}}", &["other"], false),
+    ] {
+        let (mut stack, _) = read(json!({}));
+        let site = stack.services.get_mut("edge").expect("it exists");
+        site.labels.insert("caddy".into(), template.into());
+        site.swarm =
+            Some(SwarmService { container_only: ["caddy".into()].into(), ..Default::default() });
+        let service = caddy_service(json!({}), other);
+        let unserved_label = caddy::unserved_label(&stack);
+        let context = SocketContext { unserved_label, ..situation(&service, Usage::Caddy) };
+        assert_eq!(context.choose().is_err(), is_refused, "{template} {other:?}");
     }
 }

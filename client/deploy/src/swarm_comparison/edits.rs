@@ -72,6 +72,8 @@ fn need(mut service: Service, stack: &Stack, request: &Request) -> Result<(Need,
     let usage = programs::usage(&service, config.as_deref(), stack);
     let situation = SocketContext {
         networks: BTreeMap::new(),
+        has_old_hosts: false,
+        unserved_label: None,
         proxy: None,
         is_replay: true,
         service: &service,

@@ -181,3 +181,38 @@ fn only_a_controlled_server_awaits_its_configuration() {
         assert_eq!((task.is_running, task.should_run()), (false, expected), "{label} {draining}");
     }
 }
+
+#[test]
+fn a_server_with_the_label_on_its_container_is_listed_before_it_is_healthy() {
+    const LABEL: &str = "caddy_controlled_server";
+    for draining in [false, true] {
+        let mut proxy = Proxy::new();
+        let id = proxy.deploy(&[(LABEL, "")]);
+        let swarm = proxy.service(id).body.spec.swarm.as_mut().expect("a Swarm service");
+        swarm.container_only.insert(LABEL.into());
+        let server = proxy.start(0, "web-1", &[(LABEL, "")]);
+        proxy.scene.set_health(server, Health::Starting, draining);
+        let snapshot = proxy.cache.compute(&proxy.scene.inputs());
+        for socket in ["app", SWARM_SOCKET] {
+            let mut containers = snapshot.networks[socket].containers.values();
+            assert_eq!(containers.any(|container| container.running), !draining, "{socket}");
+        }
+    }
+}
+
+#[test]
+fn a_managers_task_keeps_the_id_that_a_workers_placed_task_claims() {
+    const ID: &str = "0123456789abcdef";
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[]);
+    let worker = proxy.scene.cluster.node(2);
+    proxy.deployment().slots.insert(3, worker);
+    for (host, slot) in [(2, 3), (0, 2)] {
+        let endpoint = proxy.start(host, &format!("web-{host}"), &[]);
+        proxy.scene.body(endpoint).labels = map(&[(PROJECT, "shop"), (SERVICE, "web")]);
+        proxy.scene.body(endpoint).aliases = [format!("shop_web.{slot}.{ID}")].into();
+        let tasks = proxy.web(SWARM_SOCKET).expect("it is listed").tasks;
+        let owners = tasks.iter().filter(|task| task.id == ID).map(|task| task.slot);
+        assert_eq!(Vec::from_iter(owners), [slot]);
+    }
+}

@@ -334,3 +334,44 @@ async fn containers_keep_their_services_labels_until_the_client_reads_the_swarm(
     assert_eq!(caddy.get("/configs").await, json!([]));
     assert_eq!(caddy.get("/containers/json").await[0]["Labels"], json!({}));
 }
+
+/// A network with one running container, whose only label is its service's.
+fn with_site(swarm: Swarm) -> Network {
+    let container = Container {
+        running: true,
+        labels: [("caddy".into(), "shop.example".into())].into(),
+        task_labels: Some([].into()),
+        ..Container::default()
+    };
+    let containers = [("a".repeat(64), Arc::new(container))].into();
+    Network { containers, swarm: Arc::new(swarm), ..Network::default() }
+}
+
+#[tokio::test]
+async fn containers_regain_their_services_labels_once_the_client_finds_no_swarm() {
+    let catalog = |swarm| Arc::new(Catalog::new("proxy", with_site(swarm), None));
+    let socket = Socket(watch::Sender::new(catalog(state(2, 2))));
+    let mut caddy = socket.connect("Go-http-client", None);
+    caddy.get("/configs").await;
+    caddy.get("/info").await;
+    assert_eq!(caddy.get("/containers/json").await[0]["Labels"], json!({}));
+    socket.0.send_replace(catalog(Swarm::default()));
+    assert_eq!(caddy.get("/info").await["Swarm"]["LocalNodeState"], "inactive");
+    socket.0.send_replace(catalog(state(2, 2)));
+    assert_eq!(caddy.get("/containers/json").await[0]["Labels"]["caddy"], "shop.example");
+}
+
+#[tokio::test]
+async fn events_of_services_neither_make_traefik_stale_nor_hide_a_containers_event() {
+    let socket = Socket::new(state(2, 2));
+    let mut traefik = socket.connect("Traefik 3", None);
+    let _events = traefik.send("GET", "/events").await;
+    // These are more events than the history holds.
+    for _ in 0..600 {
+        socket.change(state(2, 1));
+        socket.change(state(2, 2));
+    }
+    assert!(!socket.is_stale());
+    let next = Catalog::new(SWARM_SOCKET, with_site(state(2, 2)), Some(&socket.0.borrow()));
+    assert!(next.has_stale_proxy());
+}

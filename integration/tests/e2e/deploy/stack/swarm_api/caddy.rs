@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{CURL, deploy, exec, start};
 use crate::deploy::fleet::RUN;
 
-/// The proxy is on host 1, and its site on host 2.
+/// The proxy is on host 1, and the site `web` on host 2. The Swarm socket lists the container of `near`.
 const STACK: &str = r#"
 services:
   caddy:
@@ -26,8 +26,18 @@ services:
       labels:
         caddy: "{{.Spec.Name}}.example"
         caddy.reverse_proxy: "{{upstreams 80}}"
+  near:
+    <<: *idle
+    networks: [proxy]
+    deploy:
+      <<: *quick
+      placement: {constraints: [node.hostname == h1]}
+      labels: {caddy: near.example, caddy.reverse_proxy: "{{upstreams 80}}"}
 networks: {proxy: {external: true}}
 "#;
+
+/// The filter `"desired-state":{"running":true}`.
+const RUNNING: &str = "%22desired-state%22:%7B%22running%22:true%7D";
 
 pub(super) fn finds_its_sites(lab: &Lab) -> Result<()> {
     let fleet = start(lab, &[])?;
@@ -46,25 +56,35 @@ fn replay(lab: &Lab, stack: &str) -> Result<()> {
     let own = lab.host(1).exec(&["sh", "-c", &own])?;
     let paths = [
         &format!("containers/{}/json", own.trim()),
+        "networks",
         "info",
         "configs",
         "containers/json",
-        &format!("services/{web}"),
-        &format!("tasks?filters=%7B%22service%22:%7B%22{web}%22:true%7D%7D"),
+        "services",
+        &format!("tasks?filters=%7B%22service%22:%7B%22{web}%22:true%7D,{RUNNING}%7D"),
     ];
     // One process sends all requests, because the containers' labels depend on the earlier ones.
     let urls = paths.map(|path| format!("docker/v1.44/{path}")).join(" ");
     let text = exec(lab, 1, &caddy, &format!("{CURL} -f {urls}"))?;
     let documents: Vec<Value> = text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
-    let [own, info, _, containers, service, tasks] = &documents[..] else {
+    let [own, networks, info, _, containers, services, tasks] = &documents[..] else {
         anyhow::bail!("a request has failed: {text}");
     };
     ensure!(info["Swarm"]["LocalNodeState"] == "active", "{info}");
+    let service =
+        services.as_array().into_iter().flatten().find(|service| service["Spec"]["Name"] == web);
+    let service = service.with_context(|| format!("no {web} in {services}"))?;
     ensure!(service["Spec"]["Labels"]["caddy"] == "{{.Spec.Name}}.example", "{service}");
+    ensure!(containers.to_string().contains("near"), "a container is missing: {containers}");
     ensure!(!containers.to_string().contains("upstreams"), "a site is read twice: {containers}");
 
     let network = own["NetworkSettings"]["Networks"]["proxy"]["NetworkID"].as_str();
     let network = network.with_context(|| format!("no network in {own}"))?;
+    let mut listed = networks.as_array().into_iter().flatten();
+    ensure!(listed.any(|item| item["Name"] == "proxy" && item["Id"] == network), "{networks}");
+    let inspected = exec(lab, 1, &caddy, &format!("{CURL} -f docker/v1.44/networks/{network}"))?;
+    let inspected: Value = serde_json::from_str(&inspected)?;
+    ensure!(inspected["Name"] == "proxy" && inspected["Id"] == network, "{inspected}");
     let task = &tasks[0];
     let attachment = &task["NetworksAttachments"][0];
     ensure!(task["Status"]["State"] == "running", "{task}");
