@@ -350,7 +350,7 @@ routes! {
     /// Reserve the addresses that a replica keeps on a node.
     ///
     /// A repeated request gets the same addresses. The node releases them once it has no container
-    /// with them and expects none, but not within a minute of the request.
+    /// with them and expects none.
     ///
     /// - `node`: The node's name or ID.
     reserve_addresses: POST "/v1/nodes/{node}/replica-addresses" (node), request: ReplicaAddressRequest => ReplicaAddresses, by call_without_deadline;

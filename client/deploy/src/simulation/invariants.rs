@@ -7,7 +7,7 @@ mod restrictions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::compose::ADDRESSES;
+use api::compose::reserved_addresses;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -103,10 +103,11 @@ impl Watch {
             state.containers().filter(|(_, container)| container.is_active(now))
         {
             let name = &container.name;
-            if let Some(addresses) = container.spec.labels.get(ADDRESSES)
-                && let Some(other) = holders.insert(addresses, name)
-            {
-                self.violations.insert(format!("{name} and {other} have the address {addresses}"));
+            for address in reserved_addresses(&container.spec.labels) {
+                if let Some(other) = holders.insert(address, name) {
+                    self.violations
+                        .insert(format!("{name} and {other} have the address {address}"));
+                }
             }
             for (target, volume) in &container.spec.volumes {
                 if let Some(other) = writers.insert((node, volume), name) {
