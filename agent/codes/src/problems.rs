@@ -247,7 +247,7 @@ catalogue! {
         "Look for the cause in `dmesg`, then run `systemctl restart overlayd`. Existing endpoints keep working.";
     PoolFull = "pool_full", Warning,
         "At least 90% of a network's addresses, or of the cluster's subnets, are in use",
-        "`overlayd ipam status` shows the usage. Remove unused endpoints or networks, or recreate the network with a larger \
+        "`overlayd ipam status` shows the usage. Remove unused endpoints or networks, or move to a new network with a larger \
          `--subnet`. When the pool is exhausted, new endpoints or networks fail.";
     PortNotHeld = "port_not_held", Error,
         "A published port cannot be bound on this host",
@@ -327,7 +327,7 @@ catalogue! {
         "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";
     SubnetOverlaps = "subnet_overlaps", Warning,
         "A network's subnet overlaps an address, route or DNS server that a host uses",
-        "Recreate the network on a free range: `overlayd network rm NAME`, then `overlayd network create NAME --subnet CIDR`.";
+        "Add a network with another name and subnet, move the services to it, and then remove the old one.";
     SubnetShared = "subnet_shared", Warning,
         "Two networks have the same subnet, so an address can be allocated twice",
         "Remove the endpoints of the newer network, then run `overlayd network rm ID`.";
