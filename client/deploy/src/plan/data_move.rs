@@ -526,8 +526,11 @@ fn apply(planned: &DataMove, world: &mut World) {
     {
         if from == to {
             record.data.entry(to.clone()).or_default();
-            record.lost_data.clear();
             record.slots.extend(slot.map(|slot| (slot, to.clone())));
+            // The data of other slots may still be lost.
+            if slot.is_none() || record.slots.len() >= record.replicas as usize {
+                record.lost_data.clear();
+            }
         } else {
             planned.unlist(record);
         }

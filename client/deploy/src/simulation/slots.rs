@@ -129,6 +129,18 @@ fn a_slot_whose_new_host_is_lost_adopts_its_old_copy_beside_another() {
 }
 
 #[test]
+fn adopting_one_slot_does_not_start_another_lost_one_empty() {
+    with_paused_clock(async {
+        let file = File::new(with(members("one"), "deploy", replicas(3)));
+        let mut lost =
+            succeeds(&deployed(&file).await, Command::MoveData("db.3", "h2"), &file).await.state;
+        super::histories::hosts::remove(&mut lost, "h2");
+        let refused = run_unwatched(&lost, Command::AdoptData("db.3", "h1"), &file, None).await;
+        assert_eq!(refused.services_without_data(), ["db".to_owned()].into(), "{}", refused.output);
+    });
+}
+
+#[test]
 fn slots_stay_together_below_level_7() {
     with_paused_clock(async {
         let file = File::new(members("one"));
