@@ -147,7 +147,7 @@ impl<'a> Move<'a> {
         {
             return None;
         }
-        let policies = self.policies_on(&old, Kind::Destinations);
+        let policies = self.policies_on(&self.left(), Kind::Destinations);
         let settings = old.into_iter().filter(|network| network.allow_to.is_some()).collect();
         self.opening(Kind::Destinations, settings, policies)
     }
@@ -159,7 +159,7 @@ impl<'a> Move<'a> {
             let has_own = port.sources.is_some() || self.new.sources.is_some();
             covers(lost, port) && !has_own && !kept.iter().any(|policy| covers(policy, port))
         };
-        let mut policies = self.policies_on(&self.attached(self.old), Kind::Sources);
+        let mut policies = self.policies_on(&self.left(), Kind::Sources);
         policies.retain(|lost| self.new.ports.iter().any(|port| loses_list(port, lost)));
         self.opening(Kind::Sources, Vec::new(), policies)
     }
@@ -180,6 +180,14 @@ impl<'a> Move<'a> {
 
     fn attached(&self, version: &ServiceRequest) -> Vec<&'a NetworkRequest> {
         network_names(version).iter().filter_map(|name| self.networks.get(name)).collect()
+    }
+
+    /// The networks that only the old version has. The policies of the others stay in force.
+    fn left(&self) -> Vec<&'a NetworkRequest> {
+        let kept = network_names(self.new);
+        let mut old = self.attached(self.old);
+        old.retain(|network| !kept.contains(&network.name));
+        old
     }
 
     /// The policies of these networks that restrict any container of the service.

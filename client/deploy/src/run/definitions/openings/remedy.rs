@@ -50,6 +50,12 @@ impl<'a> Remedy<'a> {
         let mut networks = self.input.stack.networks.iter();
         let own = networks.find(|(_, own)| !own.external && own.request.name == *name);
         let is_editable = own.is_some() || opening.kind != Kind::Clients;
+        if opening.policies.iter().any(|policy| !moved.is_whole_target(policy, moved.old)) {
+            self.caveats.insert(format!(
+                "this covers all replicas of {}, although a policy names only one of them",
+                moved.service.key
+            ));
+        }
         if is_editable && self.input.replay.is_none() {
             self.add_keys(moved, opening);
             if opening.kind == Kind::Clients && !opening.settings.is_empty() {
