@@ -44,9 +44,10 @@ def write_etcd(key):
         try:
             ask_etcd("etcd", "POST", "/v3/kv/put", body, timeout=2)
             return record("etcd", "ok", key)
-        except (OSError, http.client.HTTPException):
+        except (OSError, http.client.HTTPException) as error:
             if time.monotonic() > deadline:
                 raise
+            record("retry", "failed", repr(error))
             time.sleep(PAUSE)
 
 

@@ -8,6 +8,8 @@ install -d -o 999 data
 cp /bin/busybox bin/
 cp ../app.py .
 ln -s busybox bin/sh
+printf '#!/bin/sh\nexec "$@"\n' >bin/docker-entrypoint.sh
+chmod 755 bin/docker-entrypoint.sh
 ln -s usr/lib usr/lib64 .
 echo 'redis:x:999:999::/data:/bin/sh' >etc/passwd
 echo 'hosts: files dns' >etc/nsswitch.conf

@@ -27,7 +27,8 @@ pub(super) struct Journal {
 #[derive(Debug)]
 struct Event {
     time: String,
-    /// `quorum`, `etcd`, `redis`, or the Redis member that a redirection named.
+    /// `quorum`, `etcd`, `retry` for an attempt at etcd, `redis`, or the Redis member that a
+    /// redirection named.
     subject: String,
     /// The key that was written, or the error.
     result: Result<String, String>,
@@ -75,7 +76,7 @@ impl Journal {
         for Event { time, subject, result } in self.events()?.split_off(start) {
             let may_fail = match outage {
                 Outage::None => false,
-                Outage::OneMember => subject == "redis",
+                Outage::OneMember => subject == "redis" || subject == "retry",
                 Outage::All => true,
             };
             if let Err(error) = result
