@@ -46,6 +46,12 @@ impl<'a> NameFilter<'a> {
     }
 }
 
+/// Whether the endpoint's container may be known by `name`, on whichever network. DNS and policies
+/// check the network too.
+pub fn may_claim(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
+    state.may_name(endpoint.node, name) || is_placed_task(state, endpoint, name)
+}
+
 /// Whether `name` has the form of a task's name in the endpoint's own service.
 pub fn is_task_name(body: &EndpointBody, name: &str) -> bool {
     TaskName::parse(body, name).is_some()
@@ -61,7 +67,7 @@ pub(crate) fn task_id_and_slot<'a>(
     state: &ClusterState,
     endpoint: &'a Endpoint,
 ) -> Option<(&'a str, Option<u32>)> {
-    let name = task_name(&endpoint.body).filter(|name| may_have(state, endpoint, name))?;
+    let name = task_name(&endpoint.body).filter(|name| may_claim(state, endpoint, name))?;
     let task = TaskName::parse(&endpoint.body, name)?;
     Some((task.id, task.slot.parse().ok()))
 }
@@ -93,7 +99,7 @@ impl<'a> TaskName<'a> {
 }
 
 /// Whether `name` is that of a task which the service's deployment has on the endpoint's node.
-pub fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
+fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
     let Some(task) = TaskName::parse(&endpoint.body, name) else { return false };
     let Some(deployment) = state.deployment(task.project, task.service) else { return false };
     let has_replica = deployment.nodes.contains_key(&endpoint.node);

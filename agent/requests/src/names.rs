@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::compose;
 use api::error::Failure;
 use codes::ErrorCode;
-use desired::replica_names::{is_placed_task, is_task_name};
+use desired::replica_names::{is_task_name, may_claim};
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment, NodeId};
 
@@ -31,9 +31,7 @@ pub fn replica_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> Option
     let deployment = state.deployment(labels.get(compose::PROJECT)?, labels.get(compose::SERVICE)?);
     let task = endpoint.body.aliases.iter().find(|alias| is_task_name(&endpoint.body, alias));
     let slot = match task {
-        Some(task) if !state.may_name(node, task) && !is_placed_task(state, endpoint, task) => {
-            return None;
-        }
+        Some(task) if !may_claim(state, endpoint, task) => return None,
         Some(task) => task.rsplit('.').nth(1)?.parse::<u32>().ok(),
         // A 0.5.0 agent records no task names.
         None => deployment.and_then(|deployment| only_slot(deployment, node)),

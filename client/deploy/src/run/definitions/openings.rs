@@ -186,7 +186,7 @@ impl<'a> Move<'a> {
     fn left(&self) -> Vec<&'a NetworkRequest> {
         let kept = network_names(self.new);
         let mut old = self.attached(self.old);
-        old.retain(|network| !kept.contains(&network.name));
+        old.retain(|network| !kept.contains(&network.name.to_lowercase()));
         old
     }
 
