@@ -92,6 +92,13 @@ pub struct ReplicaName<'a> {
     pub node: &'a str,
 }
 
+impl<'a> ReplicaName<'a> {
+    /// The name of a service's slot, which does not depend on its node.
+    pub fn for_slot(service: &'a str, slot: u32) -> Self {
+        Self { service, slot: Some(slot), ..Self::default() }
+    }
+}
+
 impl fmt::Display for ReplicaName<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { service, node, .. } = self;

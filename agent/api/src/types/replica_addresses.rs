@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// A request for the addresses of a replica that is about to get a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct ReplicaAddressRequest {
     /// The project.
     pub project: String,

@@ -6,7 +6,7 @@ use api::compose::SERVICE;
 use gossip::service::{Backend, Health, HealthGate, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, ContainerDetails, Endpoint, EndpointId, Network, NetworkSettings};
 
-use super::{caddy, swarm};
+use super::caddy;
 use crate::Unreachable;
 use crate::addresses::{Rings, claim_states_of};
 use crate::services::Ineligible;
@@ -66,7 +66,7 @@ pub(super) fn of_network<'a>(
         let is_running = is_eligible && !awaits_health && !endpoint.body.is_one_off();
         let is_trusted = state.is_manager(endpoint.node) || state.settings.workers_may.discovery;
         let awaits_configuration = service.is_some_and(caddy::has_controlled_containers)
-            && obstacle.as_ref().is_none_or(swarm::is_not_ready_yet)
+            && obstacle.as_ref().is_none_or(is_not_ready_yet)
             && !unreachable.has(endpoint)
             && !endpoint.body.is_one_off();
         entries.push(Entry {
@@ -196,6 +196,11 @@ fn stated_ports<'a>(
     exposed
         .flat_map(|range| (range.first..=range.last).map(move |port| (port, range.protocol)))
         .chain(targets)
+}
+
+/// Whether a container with this obstacle may get requests as soon as it is ready.
+pub(super) fn is_not_ready_yet(obstacle: &Ineligible) -> bool {
+    matches!(obstacle, Ineligible::Starting | Ineligible::Unhealthy | Ineligible::NoWeight)
 }
 
 /// Whether a client could take `text` for a container ID, or for the usual abbreviation of one.

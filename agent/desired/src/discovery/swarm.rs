@@ -14,7 +14,7 @@ use keeper_types::discovery::swarm::{self as shown, Attachment, Node, Port, Swar
 use types::spec::SwarmService;
 use types::swarm_api::STACK_NAMESPACE;
 
-use super::entries::{SHORT_ID, compose_name, is_like_id, is_trusted_service};
+use super::entries::{SHORT_ID, compose_name, is_like_id, is_not_ready_yet, is_trusted_service};
 use super::identity::derived_id;
 use super::traefik::{self, Definitions, Labels};
 use super::{caddy, header, stand_ins};
@@ -197,11 +197,6 @@ impl<'a> Scope<'a> {
         }
         labels
     }
-}
-
-/// Whether a container with this obstacle may get requests as soon as it is ready.
-pub(super) fn is_not_ready_yet(obstacle: &Ineligible) -> bool {
-    matches!(obstacle, Ineligible::Starting | Ineligible::Unhealthy | Ineligible::NoWeight)
 }
 
 /// Replaces each ID that several tasks claim, because a node chooses the IDs in its tasks' names.

@@ -126,9 +126,9 @@ async fn find_stack(
         let mut records = client.deployments().await?;
         records.retain(|record| {
             let service = format!("{}_{}", record.project, record.service);
-            let mut slots = record.slots.keys().map(|slot| slot_name(&service, *slot));
+            let mut slots = record.slots.keys().map(|slot| ReplicaName::for_slot(&service, *slot));
             service.eq_ignore_ascii_case(subject)
-                || slots.any(|name| name.eq_ignore_ascii_case(subject))
+                || slots.any(|name| name.to_string().eq_ignore_ascii_case(subject))
         });
         stacks.extend(records.into_iter().map(|record| record.project));
     }
@@ -142,11 +142,6 @@ async fn find_stack(
     let unknown =
         Failure::new(format!("no stack has a volume or a service {}", escape_untrusted(subject)));
     Ok(stacks.pop_first().ok_or(unknown.hint("`overlayd volume ls` lists the volumes"))?)
-}
-
-/// The name of a service's slot, such as `shop_db.2`.
-pub(super) fn slot_name(service: &str, slot: u32) -> String {
-    ReplicaName { service, slot: Some(slot), ..ReplicaName::default() }.to_string()
 }
 
 fn table(volumes: &[VolumeStatus]) -> String {

@@ -127,8 +127,7 @@ fn subject_slot(of: &Observed<'_>, options: &MoveOptions) -> Option<u32> {
     let recorded = BTreeMap::from_iter(slots::recorded(of));
     let mut found = possible_slots(of).into_iter().flatten().filter(|&slot| {
         let node = recorded.get(&slot).copied().unwrap_or(to);
-        let name = ReplicaName { service, slot: Some(slot), is_standby: false, node };
-        name.to_string().eq_ignore_ascii_case(subject)
+        ReplicaName::for_slot(service, slot).to_string().eq_ignore_ascii_case(subject)
             || mounts_volume(of, subject, node, [Some(slot)].into())
     });
     let slot = found.next()?;

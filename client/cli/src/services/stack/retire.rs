@@ -7,12 +7,11 @@ use api::client::Client;
 use api::compose::PROJECT;
 use api::error::Failure;
 use api::types::{Deployment, Network, Node};
-use deploy::{Operation, Output, UpOptions, VolumeState, VolumeStatus};
+use deploy::{Operation, Output, ReplicaName, UpOptions, VolumeState, VolumeStatus};
 
 use super::drain::{movable_projects, vacate};
 use super::releases::replay;
 use crate::services::hosts::{list_volumes, printer, require_manager};
-use crate::services::volume::slot_name;
 use crate::terminal::output::Io;
 
 /// Moves the replicas off a node, drains it, and removes the stacks' other containers from it. It
@@ -182,7 +181,7 @@ fn move_commands(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> S
     let slots = Vec::from_iter(record.slots.iter().filter(|(_, holder)| *holder == node));
     if slots.len() > 1 && record.nodes.get(node).is_some_and(|count| *count as usize == slots.len())
     {
-        let names = slots.into_iter().map(|(slot, _)| slot_name(&service, *slot));
+        let names = slots.into_iter().map(|(slot, _)| ReplicaName::for_slot(&service, *slot));
         return names.map(|name| format!("overlayd volume move {name} --to NODE\n")).collect();
     }
     let own = volumes
