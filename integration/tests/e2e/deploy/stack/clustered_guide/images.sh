@@ -13,7 +13,7 @@ chmod 755 bin/docker-entrypoint.sh
 ln -s usr/lib usr/lib64 .
 echo 'redis:x:999:999::/data:/bin/sh' >etc/passwd
 echo 'hosts: files dns' >etc/nsswitch.conf
-for image in $(grep -oP 'image: "?\K[^"}\s]+' ../guide.md); do
+grep -oP 'image: "?\K[^"}\s]+' ../guide.md | while read -r image; do
     case $image in
     *etcd:*) command='["etcd"]' ;;
     redis:*) command='["redis-server"]' ;;
