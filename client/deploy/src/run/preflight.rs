@@ -19,7 +19,7 @@ pub(super) async fn check(
     prepared: &Prepared,
     input: &Input,
 ) -> Result<(), Failure> {
-    let Prepared { fleet, plan, scope, saved, .. } = prepared;
+    let Prepared { fleet, project, world, plan, scope, saved, .. } = prepared;
     if !scope.local_only {
         limits::check_requests(&input.request, saved)?;
         let definitions = Definitions::new(cluster, &input.request, saved);
@@ -29,7 +29,8 @@ pub(super) async fn check(
             definitions.check_interim_sizes(planned).await?;
         }
         if !scope.lifts_restrictions {
-            Box::pin(definitions.check_openings(prepared, input)).await?;
+            let files = input.replay.is_none().then_some(&input.stack);
+            Box::pin(definitions.check_openings(project, world, plan, files)).await?;
         }
     }
     if input.replay.is_some() {
@@ -42,9 +43,7 @@ pub(super) async fn check(
     check_data(prepared)?;
     Box::pin(quorum::check_plan(cluster, prepared)).await?;
     // The Compose that has read the files has had its notice.
-    for host in
-        fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)
-    {
+    for host in fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != world.local) {
         if let Some(notice) = host.compose.upgrade_notice(&host.name) {
             cluster.output.notice(&notice);
         }

@@ -15,9 +15,7 @@ use self::remedy::Remedy;
 use super::Definitions;
 use super::access::is_physical;
 use super::networks::{NetworkChanges, Networks};
-use crate::model::{Container, Service, network_names};
-use crate::run::input::Input;
-use crate::run::prepared::Prepared;
+use crate::model::{Container, Plan, Project, Service, World, network_names};
 
 /// The three kinds of restriction.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,13 +63,16 @@ struct Move<'a> {
 }
 
 impl Definitions<'_> {
-    /// Fails if a planned service would be less restricted on its new networks.
+    /// Fails if a planned service would be less restricted on its new networks. `files` is `None` for
+    /// a saved release, which the user cannot edit.
     pub(in crate::run) async fn check_openings(
         &self,
-        prepared: &Prepared,
-        input: &Input,
+        project: &Project,
+        world: &World,
+        plan: &Plan,
+        files: Option<&compose::Stack>,
     ) -> Result<(), Failure> {
-        let planned = prepared.plan.waves.iter().flatten();
+        let planned = plan.waves.iter().flatten();
         let mut moving =
             Vec::from_iter(planned.filter_map(|plan| Some((&plan.key, self.transition(plan)?))));
         moving.retain(|(_, versions)| network_names(versions.old) != network_names(versions.new));
@@ -84,11 +85,11 @@ impl Definitions<'_> {
 
         let mut failure =
             Failure::new("the change of networks would lift restrictions, so nothing was changed");
-        let mut remedy = Remedy::new(input, &changes.created);
+        let mut remedy = Remedy::new(files, &changes.created);
         for (key, versions) in moving {
-            let containers = prepared.world.all_containers();
+            let containers = world.all_containers();
             let moved = Move {
-                service: &prepared.project.services[key],
+                service: &project.services[key],
                 containers: containers
                     .filter(|own| own.service.eq_ignore_ascii_case(key))
                     .collect(),

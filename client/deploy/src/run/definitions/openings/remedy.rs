@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use super::{Kind, Move, Opening, is_physical, target};
 use crate::output::quote;
-use crate::run::input::Input;
 
 /// The hint of a refusal. The files get keys where they can, and otherwise the networks get policies.
 pub(super) struct Remedy<'a> {
-    input: &'a Input,
+    /// The files, unless a saved release is replayed.
+    files: Option<&'a compose::Stack>,
     /// The networks that do not exist yet, so that no command can restrict them.
     created: &'a BTreeSet<String>,
     /// The entries of each list, by service and key.
@@ -27,9 +27,9 @@ pub(super) struct Remedy<'a> {
 }
 
 impl<'a> Remedy<'a> {
-    pub(super) fn new(input: &'a Input, created: &'a BTreeSet<String>) -> Self {
+    pub(super) fn new(files: Option<&'a compose::Stack>, created: &'a BTreeSet<String>) -> Self {
         Self {
-            input,
+            files,
             created,
             lists: BTreeMap::new(),
             isolated: BTreeSet::new(),
@@ -47,16 +47,16 @@ impl<'a> Remedy<'a> {
             ));
             return;
         }
-        let mut networks = self.input.stack.networks.iter();
+        let mut networks = self.files.into_iter().flat_map(|files| &files.networks);
         let own = networks.find(|(_, own)| !own.external && own.request.name == *name);
         let is_editable = own.is_some() || opening.kind != Kind::Clients;
         if opening.policies.iter().any(|policy| !moved.is_whole_target(policy, moved.old)) {
             self.caveats.insert(format!(
-                "this covers all replicas of {}, although a policy names only one of them",
+                "restrict all replicas of {}, although a policy may name only some of them",
                 moved.service.key
             ));
         }
-        if is_editable && self.input.replay.is_none() {
+        if is_editable && self.files.is_some() {
             self.add_keys(moved, opening);
             if opening.kind == Kind::Clients && !opening.settings.is_empty() {
                 self.isolated.extend(own.map(|(key, _)| key.as_str()));

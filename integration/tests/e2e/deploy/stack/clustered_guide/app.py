@@ -1,6 +1,7 @@
 """Writes steadily to etcd and Redis Cluster, and counts etcd's members.
 
-Each line of /journal/events has a time, a subject and a result, such as `12:00:00 redis-2 ok KEY` or `12:00:00 etcd failed REASON`.
+Each line of /journal/events has a time, a subject and a result,
+such as `12:00:00 redis-2 ok KEY` or `12:00:00 etcd failed REASON`.
 Every request has a new connection, so it also tests DNS and the policies.
 """
 import base64
@@ -14,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 PAUSE = 0.2
 TIMEOUT = 5
-# How long a write to etcd is retried. An election takes a few seconds, and so does the removal of a dead backend from the virtual IP.
+# How long a write to etcd is retried. An election takes a few seconds,
+# and so does the removal of a dead backend from the virtual IP.
 ELECTION = 10
 
 journal = os.open("/journal/events", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
