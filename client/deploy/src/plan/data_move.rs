@@ -20,7 +20,7 @@ use crate::model::{
     Service, ServiceName, Source, World,
 };
 use crate::render::mount_label::MountLabel;
-use crate::templates::swarm::names_task;
+use crate::templates::swarm::{names_task, slot_sources};
 
 /// The services that move together.
 pub(crate) struct MovingGroup {
@@ -252,6 +252,7 @@ pub(crate) fn plan(
     let route = PendingMove { from: from.clone(), to: to.clone(), services, slot: group.slot };
     let mut planned = DataMove { route, before: world.moves.clone(), ..DataMove::default() };
     let scope = Scope::default();
+    let mut still_lost = BTreeSet::new();
     for key in &group.keys {
         let of = avoid(Observed::new(&project.services[key], world, &scope, &BTreeSet::new()));
         check_target(&of, &planned.route)?;
@@ -259,6 +260,9 @@ pub(crate) fn plan(
         add_containers(&mut planned, &of)?;
         if options.adopts {
             adopt_anonymous(&mut planned, &of, &options.subject);
+        }
+        if lacks_a_slot(&of, &planned) {
+            still_lost.insert(String::from(ServiceName::new(key)));
         }
         planned
             .records
@@ -277,7 +281,7 @@ pub(crate) fn plan(
         ))
         .hint(ADOPT_HINT));
     }
-    apply(&planned, world);
+    apply(&planned, &still_lost, world);
     Ok(Some(planned))
 }
 
@@ -508,7 +512,19 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
     }
 }
 
-fn apply(planned: &DataMove, world: &mut World) {
+/// Whether a slot with data of its own has neither a recorded node nor an adopted copy.
+fn lacks_a_slot(of: &Observed<'_>, planned: &DataMove) -> bool {
+    let has_data = |slot: u32| {
+        let mounts = of.service.data_mounts();
+        let mut names = mounts.filter_map(|mount| source(of, mount, &planned.route.to, Some(slot)));
+        slots::recorded(of).any(|(recorded, _)| recorded == slot)
+            || names.any(|name| planned.adopted.contains(&name))
+    };
+    slot_sources(of.service).next().is_some() && !(1..=of.service.deploy.replicas).all(has_data)
+}
+
+/// `still_lost` has the services whose loss an adoption does not repair in full.
+fn apply(planned: &DataMove, still_lost: &BTreeSet<String>, world: &mut World) {
     let PendingMove { from, to, services, slot } = &planned.route;
     world.moves = planned.committed();
     follow_pending(world);
@@ -526,8 +542,7 @@ fn apply(planned: &DataMove, world: &mut World) {
         if from == to {
             record.data.entry(to.clone()).or_default();
             record.slots.extend(slot.map(|slot| (slot, to.clone())));
-            // The data of other slots may still be lost.
-            if slot.is_none() || record.slots.len() >= record.replicas as usize {
+            if !still_lost.contains(&record.service) {
                 record.lost_data.clear();
             }
         } else {

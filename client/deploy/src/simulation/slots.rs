@@ -141,6 +141,21 @@ fn adopting_one_slot_does_not_start_another_lost_one_empty() {
 }
 
 #[test]
+fn adopting_a_slot_on_a_host_of_its_own_does_not_start_another_empty() {
+    with_paused_clock(async {
+        let file = File::new(with(members("one"), "deploy", replicas(3)));
+        let mut state = State::new();
+        state.level = 7;
+        state.hosts.insert("h3", super::docker::Docker::default());
+        let spread = succeeds(&state, Command::Save, &file).await.state;
+        let mut lost = succeeds(&spread, Command::MoveData("db.3", "h2"), &file).await.state;
+        super::histories::hosts::remove(&mut lost, "h2");
+        let refused = run_unwatched(&lost, Command::AdoptData("db.3", "h3"), &file, None).await;
+        assert_eq!(refused.services_without_data(), ["db".to_owned()].into(), "{}", refused.output);
+    });
+}
+
+#[test]
 fn slots_stay_together_below_level_7() {
     with_paused_clock(async {
         let file = File::new(members("one"));
