@@ -134,7 +134,10 @@ impl Planner<'_> {
             // A physical network has its LAN's subnet, which no second network can have.
             let mut hint = if network.body.is_physical() {
                 let remove = advice.remove_command();
-                format!("restore the settings; or run `{remove}`, and then repeat this command")
+                format!(
+                    "restore the settings; or take the whole project down with `{remove}`, and then \
+                     repeat this command"
+                )
             } else {
                 advice.replace_network(name)
             };

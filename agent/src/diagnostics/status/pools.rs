@@ -23,8 +23,12 @@ pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
                 let message = format!(
                     "network {name} uses {usage} addresses in {subnet}: when none is free, new endpoints and services fail"
                 );
-                let replace = Advice::for_network(state, network).replace_network(name);
-                let hint = format!("remove unused endpoints; or, for a larger subnet, {replace}");
+                let mut hint = "remove unused endpoints".to_owned();
+                // A physical network has its LAN's subnet.
+                if !network.body.is_physical() {
+                    let replace = Advice::for_network(state, network).replace_network(name);
+                    hint += &format!("; or, while addresses are still free, {replace}");
+                }
                 problems.push(
                     problem(ProblemCode::PoolFull, message, &hint)
                         .subject(format!("network/{name}")),
