@@ -14,21 +14,27 @@ pub fn matches(key: &str, extra: &BTreeSet<String>) -> bool {
     })
 }
 
-/// The fields, functions and strings between the braces of a label, if it is one of Caddy's.
-pub fn caddy_template_words<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
-    if !key.starts_with("caddy") {
-        return Vec::new();
-    }
+/// The fields, functions and strings between the braces of a Go template.
+pub fn template_words(value: &str) -> impl Iterator<Item = &str> {
     let openings = value.split("{{").skip(1);
     let actions = openings.filter_map(|rest| Some(rest.split_once("}}")?.0));
-    actions.flat_map(|action| action.split([' ', '\n', '(', ')', '|', '$', '"', '`'])).collect()
+    actions.flat_map(|action| action.split([' ', '\n', '(', ')', '|', '$', '"', '`']))
+}
+
+/// Whether caddy-docker-proxy evaluates a label. A site's file does not state a custom prefix, so
+/// such a label is recognised by the fields that its template reads.
+pub fn is_caddy_label(key: &str, value: &str) -> bool {
+    key.starts_with("caddy")
+        || template_words(value)
+            .any(|word| word.starts_with(".Spec.") || word.starts_with(".Labels"))
 }
 
 /// Whether a label of Caddy's reads the label `other`, as a field or with `index`.
 pub fn caddy_reads_label(key: &str, value: &str, other: &str) -> bool {
-    caddy_template_words(key, value).into_iter().any(|word| {
+    let names_other = |word: &str| {
         word == other || word.split_once(".Labels.").is_some_and(|(_, field)| field == other)
-    })
+    };
+    is_caddy_label(key, value) && template_words(value).any(names_other)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Reads the labels of caddy-docker-proxy, whose values are Go templates. It evaluates a service's
 //! labels on the service, and a container's on the container.
 
-use gossip::ClusterState;
 use gossip::service::Service;
-use types::proxy_labels::{caddy_reads_label, caddy_template_words};
+use gossip::{ClusterState, Network};
+use types::proxy_labels::{caddy_reads_label, template_words};
 
 use super::is_in_swarm_stack;
 use super::traefik::Labels;
@@ -25,8 +25,8 @@ pub(super) fn task_labels(
     let (mut of_service, of_containers) = swarm.split_labels(&spec.labels);
     of_service.retain(|key, _| key.starts_with(PREFIX));
     let needs_container = of_service
-        .iter()
-        .flat_map(|(key, value)| caddy_template_words(key, value))
+        .values()
+        .flat_map(|value| template_words(value))
         .any(|word| CONTAINER_WORDS.iter().any(|own| word.starts_with(own)));
     if of_service.is_empty() || needs_container {
         return None;
@@ -42,8 +42,10 @@ pub(super) fn task_labels(
 }
 
 /// Whether a template in a service's `labels` reads the label `key`, as a field or with `index`.
-pub(super) fn reads_label(labels: &Labels, key: &str) -> bool {
-    labels.iter().any(|(own, value)| caddy_reads_label(own, value, key))
+/// Only the templates that the socket of `network` shows count.
+pub(super) fn reads_label(network: &Network, labels: &Labels, key: &str) -> bool {
+    let mut shown = labels.iter().filter(|(own, _)| network.settings.is_discovery_label(own));
+    shown.any(|(own, value)| caddy_reads_label(own, value, key))
 }
 
 /// Whether a service's `labels` ask a controller to configure its tasks. Any prefix is possible.

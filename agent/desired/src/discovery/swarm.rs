@@ -111,7 +111,7 @@ impl<'a> Scope<'a> {
         let spec = &service.body.spec;
         let (labels, container_labels) = swarm.split_labels(&spec.labels);
         let in_stack = |labels| {
-            let mut labels = self.visible(labels, |key| caddy::reads_label(&spec.labels, key));
+            let mut labels = self.visible(labels, &spec.labels);
             labels.insert(STACK_NAMESPACE.into(), swarm.stack.clone());
             labels
         };
@@ -181,7 +181,7 @@ impl<'a> Scope<'a> {
             let shown = Node {
                 name: facts.name.clone(),
                 address: facts.advertise,
-                labels: self.visible(labels.unwrap_or_default(), |_| false),
+                labels: self.visible(labels.unwrap_or_default(), &Labels::new()),
                 is_manager: state.is_manager(node.id),
                 is_drained: state.drained.contains(&node.id),
                 is_down: self.unreachable.nodes.contains(&node.id),
@@ -191,9 +191,13 @@ impl<'a> Scope<'a> {
         nodes.collect()
     }
 
-    fn visible(&self, mut labels: Labels, is_read: impl Fn(&str) -> bool) -> Labels {
+    /// The `labels` that the socket shows, which include those that Caddy's `templates` read.
+    fn visible(&self, mut labels: Labels, templates: &Labels) -> Labels {
         if let Some(network) = self.only {
-            labels.retain(|key, _| network.settings.is_discovery_label(key) || is_read(key));
+            labels.retain(|key, _| {
+                network.settings.is_discovery_label(key)
+                    || caddy::reads_label(network, templates, key)
+            });
         }
         labels
     }

@@ -1,5 +1,7 @@
 //! Refuses what caddy-docker-proxy would read from Swarm, and no discovery socket has.
 
+use types::proxy_labels::is_caddy_label;
+
 use crate::diagnostic::Findings;
 use crate::node::{Entry, Node};
 
@@ -14,8 +16,11 @@ pub(super) fn check(root: &Node, findings: &mut Findings) {
     let grants = readers.filter_map(|service| service.node.get("configs"));
     let mounted =
         Vec::from_iter(grants.flat_map(Node::items).filter_map(|item| item.word("source")));
+    let custom = entries("services").filter_map(|service| label_prefix(&service.node));
+    let prefixes = Vec::from_iter(custom.chain([PREFIX]));
     for Entry { key, place, node } in entries("configs") {
-        if labels(node).any(|label| label.key == PREFIX) && !mounted.contains(&key.as_str()) {
+        let is_caddyfile = labels(node).any(|label| prefixes.contains(&label.key.as_str()));
+        if is_caddyfile && !mounted.contains(&key.as_str()) {
             findings
                 .strict_error(place, format!("caddy-docker-proxy cannot find config `{key}` by its label"))
                 .hint(format!(
@@ -26,10 +31,11 @@ pub(super) fn check(root: &Node, findings: &mut Findings) {
     }
     let deploys = entries("services").filter_map(|service| service.node.get("deploy"));
     for Entry { key, place, node } in deploys.flat_map(labels) {
-        let template = node.scalar().unwrap_or_default().replace(CONTAINER_LABELS, "");
+        let value = node.scalar().unwrap_or_default();
+        let template = value.replace(CONTAINER_LABELS, "");
         let reads_definition =
             template.contains(".TaskTemplate") || template.contains("com.docker.stack.image");
-        if key.starts_with(PREFIX) && template.contains("{{") && reads_definition {
+        if is_caddy_label(key, value) && template.contains("{{") && reads_definition {
             findings
                 .strict_error(
                     place,
@@ -44,11 +50,23 @@ pub(super) fn check(root: &Node, findings: &mut Findings) {
 
 /// Whether the service gives Caddy the path of a Caddyfile, which may import other files.
 fn names_caddyfile(service: &Node) -> bool {
-    let environment = service.get("environment");
+    setting(service, "CADDY_DOCKER_CADDYFILE_PATH", "--caddyfile-path").is_some()
+}
+
+/// The label prefix that the service gives Caddy in place of the default.
+fn label_prefix(service: &Node) -> Option<&str> {
+    setting(service, "CADDY_DOCKER_LABEL_PREFIX", "--label-prefix")
+}
+
+/// The value of one of Caddy's settings. A variable takes precedence over a flag, which may be in a
+/// script for a shell.
+fn setting<'a>(service: &'a Node, variable: &str, flag: &str) -> Option<&'a str> {
     let commands = ["entrypoint", "command"].into_iter().filter_map(|key| service.get(key));
-    let mut arguments = commands.flat_map(Node::items).filter_map(Node::scalar);
-    environment.and_then(|variables| variables.word("CADDY_DOCKER_CADDYFILE_PATH")).is_some()
-        || arguments.any(|argument| argument.contains("--caddyfile-path"))
+    let arguments = commands.flat_map(Node::items).filter_map(Node::scalar);
+    let words = arguments.flat_map(|argument| argument.split([' ', '\t', '\n', '=', '"', '\'']));
+    let mut from_flag = words.filter(|word| !word.is_empty()).skip_while(|word| *word != flag);
+    let environment = service.get("environment");
+    environment.and_then(|variables| variables.word(variable)).or_else(|| from_flag.nth(1))
 }
 
 fn labels(owner: &Node) -> impl Iterator<Item = &Entry> {

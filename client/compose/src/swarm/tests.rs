@@ -277,3 +277,30 @@ fn a_credential_that_a_caddy_template_reads_is_refused() {
         assert_eq!(text.contains("error: label `auth.password`"), is_refused, "{text}");
     }
 }
+
+#[test]
+fn caddys_templates_are_checked_under_a_custom_prefix() {
+    for (template, refusal) in [
+        ("{{.Spec.TaskTemplate.ContainerSpec.Image}}", Some("error: label `public` reads")),
+        (r#"{{index .Spec.Labels "auth.password"}}"#, Some("error: label `auth.password`")),
+        ("{{.Spec.Name}}", None),
+    ] {
+        let labels = format!("auth.password: x, public: '{template}'");
+        let text = messages(&[&web(&format!("deploy: {{labels: {{{labels}}}}}"))]);
+        assert_eq!(text.contains(refusal.unwrap_or("error: ")), refusal.is_some(), "{text}");
+    }
+}
+
+#[test]
+fn a_config_with_caddys_custom_prefix_is_refused() {
+    let config = "configs: {base: {file: /secrets/base, labels: {public: }}}";
+    for (setting, is_refused) in [
+        ("environment: [CADDY_DOCKER_LABEL_PREFIX=public]", true),
+        ("command: docker-proxy --label-prefix public", true),
+        ("command: docker-proxy --label-prefix=public", true),
+        ("command: docker-proxy", false),
+    ] {
+        let text = messages(&[&(web(setting) + config)]);
+        assert_eq!(text.contains("cannot find config `base`"), is_refused, "{setting}: {text}");
+    }
+}

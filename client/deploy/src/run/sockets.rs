@@ -76,7 +76,7 @@ impl Sockets<'_> {
             usage,
             networks,
             has_old_hosts,
-            unserved_label: caddy::unserved_label(stack),
+            unserved_label: caddy::unserved_label(stack, service),
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),
             proxy: programs::socket_proxy(service, config.as_deref(), stack),
             is_replay: self.is_replay,

@@ -75,7 +75,7 @@ pub(super) fn check_prefix(
     service: &Service,
     known: &BTreeMap<String, KnownNetwork>,
 ) -> Result<(), Failure> {
-    let Some(prefix) = setting(service, "CADDY_DOCKER_LABEL_PREFIX", "label-prefix") else {
+    let Some(prefix) = custom_prefix(service) else {
         return Ok(());
     };
     let networks = service.overlay_networks.iter().filter_map(|name| known.get(name));
@@ -103,13 +103,14 @@ pub(super) fn check_old_hosts(service: &Service) -> Result<(), Failure> {
 }
 
 /// A service of the stack and its container label, whose template reads what the Swarm socket's
-/// containers lack.
-pub(crate) fn unserved_label(stack: &Stack) -> Option<(String, String)> {
+/// containers lack. `proxy` is the program's service.
+pub(crate) fn unserved_label(stack: &Stack, proxy: &Service) -> Option<(String, String)> {
+    let prefix = custom_prefix(proxy).unwrap_or_else(|| "caddy".to_owned());
     let is_unserved = |word: &str| UNSERVED_WORDS.iter().any(|start| word.starts_with(start));
     stack.services.iter().find_map(|(name, service)| {
         let (_, labels) = service.swarm.as_ref()?.split_labels(&service.labels);
         let (key, _) = labels.into_iter().find(|(key, value)| {
-            proxy_labels::caddy_template_words(key, value).into_iter().any(is_unserved)
+            key.starts_with(&prefix) && proxy_labels::template_words(value).any(is_unserved)
         })?;
         Some((name.clone(), key))
     })
@@ -120,6 +121,10 @@ fn controls_sites_outside(service: &Service, network: &str) -> bool {
     let ingress = setting(service, INGRESS_NETWORKS, "ingress-networks");
     is_controller(service)
         && ingress.is_some_and(|list| list.split(',').any(|name| name != network))
+}
+
+fn custom_prefix(service: &Service) -> Option<String> {
+    setting(service, "CADDY_DOCKER_LABEL_PREFIX", "label-prefix")
 }
 
 fn is_controller(service: &Service) -> bool {

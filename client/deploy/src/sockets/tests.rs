@@ -345,8 +345,24 @@ fn a_containers_template_that_the_swarm_socket_cannot_serve_is_refused() {
         site.swarm =
             Some(SwarmService { container_only: ["caddy".into()].into(), ..Default::default() });
         let service = caddy_service(json!({}), other);
-        let unserved_label = caddy::unserved_label(&stack);
+        let unserved_label = caddy::unserved_label(&stack, &service);
         let context = SocketContext { unserved_label, ..situation(&service, Usage::Caddy) };
         assert_eq!(context.choose().is_err(), is_refused, "{template} {other:?}");
+    }
+}
+
+#[test]
+fn a_containers_template_is_checked_under_the_prefix_that_caddy_reads() {
+    for (settings, is_found) in [
+        (json!({"environment": {"CADDY_DOCKER_LABEL_PREFIX": "public"}}), true),
+        (json!({"command": ["--label-prefix=public"]}), true),
+        (json!({}), false),
+    ] {
+        let (mut stack, service) = read(settings.clone());
+        let site = stack.services.get_mut("edge").expect("it exists");
+        site.labels.insert("public".into(), "{{.Image}}.example.com".into());
+        site.swarm =
+            Some(SwarmService { container_only: ["public".into()].into(), ..Default::default() });
+        assert_eq!(caddy::unserved_label(&stack, &service).is_some(), is_found, "{settings}");
     }
 }

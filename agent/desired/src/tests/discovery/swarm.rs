@@ -216,3 +216,17 @@ fn a_managers_task_keeps_the_id_that_a_workers_placed_task_claims() {
         assert_eq!(Vec::from_iter(owners), [slot]);
     }
 }
+
+#[test]
+fn a_template_with_a_custom_prefix_reads_labels_only_where_it_is_shown() {
+    for is_shown in [false, true] {
+        let mut proxy = Proxy::new();
+        let network = proxy.scene.cluster.state.networks.get_mut(&proxy.app).expect("made");
+        if is_shown {
+            network.settings.discovery_labels.insert("public".into());
+        }
+        proxy.deploy(&[("public", "{{.Spec.Labels.domain}}"), ("domain", "a.example")]);
+        let labels = proxy.web("app").expect("it is listed").labels;
+        assert_eq!(labels.contains_key("domain"), is_shown);
+    }
+}
