@@ -78,10 +78,14 @@ pub fn is_hostname(state: &ClusterState, service: &service::Service, alias: &str
 /// The lower-case name `tasks.ALIAS`, if the service has that record on the network whose DNS name
 /// is `network`. A host name has none, as in Swarm. With a dot it would shadow a public name, and
 /// with the network's name a service named `tasks`.
+///
+/// Only the services of Swarm files have such records. The aliases of other services include their
+/// `hostname` and `container_name`, so `hostname: dev` would shadow the public name `tasks.dev`.
 pub fn tasks_name(service: &service::Service, network: &str, alias: &str) -> Option<String> {
     let alias = alias.to_lowercase();
-    let is_hostname = service.body.spec.labels.get(HOSTNAME) == Some(&alias);
-    if is_hostname || alias.contains('.') || alias == network {
+    let spec = &service.body.spec;
+    let is_hostname = spec.labels.get(HOSTNAME) == Some(&alias);
+    if spec.swarm.is_none() || is_hostname || alias.contains('.') || alias == network {
         return None;
     }
     Some(format!("tasks.{alias}"))

@@ -4,6 +4,7 @@ use api::compose;
 use dns::Zone;
 use gossip::service::{ClaimStatus, Service};
 use gossip::{Level, ServiceId};
+use types::spec::SwarmService;
 
 use super::*;
 
@@ -30,6 +31,7 @@ impl Shop {
         let mut shop = Self { scene, app, web };
         let service = shop.service();
         service.body.spec.project = Some("shop".into());
+        service.body.spec.swarm = Some(SwarmService::default());
         service.names.insert(app, ClaimStatus { at: service.claimed, conflict: None });
         shop
     }
@@ -199,6 +201,17 @@ fn a_hostname_a_dotted_alias_and_the_networks_name_have_no_tasks_record() {
             assert_eq!(shop.resolve(&format!("tasks.{alias}")), None, "{alias}");
         }
     }
+}
+
+#[test]
+fn a_compose_files_hostname_shadows_no_public_name() {
+    let mut shop = Shop::new();
+    shop.service().body.spec.swarm = None;
+    shop.replica(1, &["dev"]);
+    shop.add_alias("dev");
+    assert_eq!(shop.resolve("dev"), Some(ips(&[VIP])));
+    assert_eq!(shop.resolve("tasks.dev"), None);
+    assert_eq!(shop.resolve("tasks.web"), on_hosts(&[1]));
 }
 
 #[test]
