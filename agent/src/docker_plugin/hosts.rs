@@ -47,9 +47,7 @@ pub(super) async fn correct(agent: &Agent, id: EndpointId) {
     let mut joining = agent.docker.joining.lock().await;
     let (Some(files), Some(edit)) = (joining.get_mut(&id), correction(agent, id)) else { return };
     let known = files.clone();
-    let candidates =
-        move |root_dir: &Path| if known.is_empty() { HostsFile::all(root_dir) } else { Ok(known) };
-    let found = apply(agent, id, edit, candidates).await;
+    let found = apply(agent, id, edit, known).await;
     // A file that Docker is rewriting lists nothing for a moment.
     if !found.is_empty() {
         *files = found;
@@ -61,12 +59,7 @@ pub(super) async fn remove_address(agent: &Agent, id: EndpointId) {
     let mut joining = agent.docker.joining.lock().await;
     joining.remove(&id);
     let Some(Edit::Correct { ipv4, .. }) = correction(agent, id) else { return };
-    let container = agent.docker.containers.borrow().as_ref().and_then(|all| all.get(&id).cloned());
-    let candidates = move |root_dir: &Path| match container {
-        Some(container) => Ok(vec![HostsFile::for_container(root_dir, &container.id)]),
-        None => HostsFile::all(root_dir),
-    };
-    apply(agent, id, Edit::Remove(ipv4), candidates).await;
+    apply(agent, id, Edit::Remove(ipv4), Vec::new()).await;
 }
 
 async fn follow_start(agent: Arc<Agent>, id: EndpointId, has_sandbox: bool) {
@@ -89,7 +82,7 @@ async fn follow_start(agent: Arc<Agent>, id: EndpointId, has_sandbox: bool) {
         // cancel-safe: an edit that has begun runs to its end
         () = polling => {}
     }
-    // The last correction scans all files, because the known ones may be other containers'.
+    // The last correction ignores the known files, because they may be other containers'.
     let known = agent.docker.joining.lock().await.get_mut(&id).map(take).unwrap_or_default();
     // The keeper of 0.5.0 does not forward `EndpointOperInfo`. Without polling, this edit would
     // then be the first, and the process may already have bound the IPv6 address.
@@ -139,20 +132,22 @@ fn correction(agent: &Agent, id: EndpointId) -> Option<Edit> {
     Some(Edit::Correct { ipv4: body.ipv4?, omitted })
 }
 
-/// Edits the `candidates` in Docker's data directory, and returns those that listed the endpoint. A
-/// failure is only logged, because most containers work without the edit.
-async fn apply(
-    agent: &Agent,
-    id: EndpointId,
-    edit: Edit,
-    candidates: impl FnOnce(&Path) -> io::Result<Vec<HostsFile>> + Send + 'static,
-) -> Vec<HostsFile> {
+/// Edits the `known` files, or else the file of the endpoint's container, and returns those that
+/// listed the endpoint. Until Docker lists the container, that takes a scan of all files. A failure
+/// is only logged, because most containers work without the edit.
+async fn apply(agent: &Agent, id: EndpointId, edit: Edit, known: Vec<HostsFile>) -> Vec<HostsFile> {
+    let container = agent.docker.containers.borrow().as_ref().and_then(|all| all.get(&id).cloned());
     let daemon = agent.local.state().engines.get(&id).and_then(|engine| engine.daemon);
     let reported: Option<PathBuf> = agent.docker.root_dir.lock().clone();
     let edited = spawn_blocking(move || {
         let root_dir = daemon.and_then(hosts_file::root_dir).or(reported);
         let root_dir = root_dir.ok_or_else(|| io::Error::other("its location is unknown"))?;
-        io::Result::Ok(edit.apply_to_all(candidates(&root_dir)?))
+        let candidates = match container {
+            _ if !known.is_empty() => known,
+            Some(container) => vec![HostsFile::for_container(&root_dir, &container.id)],
+            None => HostsFile::all(&root_dir)?,
+        };
+        io::Result::Ok(edit.apply_to_all(candidates))
     });
     edited.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         let endpoint = id.short();
