@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use api::compose;
 use dns::is_task_id;
 use gossip::{ClusterState, Deployment, Endpoint, EndpointBody, NetworkId, Tag};
+use keeper_types::discovery::SHORT_ID;
 
 /// Decides which names other hosts accept for the endpoints of one network.
 pub(crate) struct NameFilter<'a> {
@@ -27,8 +28,7 @@ impl<'a> NameFilter<'a> {
 
     /// Whether `endpoint` may have `name` as its name or alias.
     pub(crate) fn accepts(&self, endpoint: &Endpoint, name: &str) -> bool {
-        self.state.may_name(endpoint.node, name)
-            || is_placed_task(self.state, endpoint, name) && self.has_service_of(endpoint, name)
+        may_claim_if(self.state, endpoint, name, || self.has_service_of(endpoint, name))
     }
 
     fn has_service_of(&self, endpoint: &Endpoint, name: &str) -> bool {
@@ -49,7 +49,17 @@ impl<'a> NameFilter<'a> {
 /// Whether the endpoint's container may be known by `name`, on whichever network. DNS and policies
 /// check the network too.
 pub fn may_claim(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool {
-    state.may_name(endpoint.node, name) || is_placed_task(state, endpoint, name)
+    may_claim_if(state, endpoint, name, || true)
+}
+
+/// As [`may_claim`], with a further condition for a name that is allowed only as a task's.
+fn may_claim_if(
+    state: &ClusterState,
+    endpoint: &Endpoint,
+    name: &str,
+    accepts_task: impl FnOnce() -> bool,
+) -> bool {
+    state.may_name(endpoint.node, name) || is_placed_task(state, endpoint, name) && accepts_task()
 }
 
 /// Whether `name` has the form of a task's name in the endpoint's own service.
@@ -75,7 +85,7 @@ pub(crate) fn task_id_and_slot<'a>(
 /// The aliases that have the form of a short container ID. A host name can have that form too.
 pub(crate) fn short_ids(body: &EndpointBody) -> impl Iterator<Item = &String> {
     body.aliases.iter().filter(|alias| {
-        alias.len() == SHORT_ID_CHARS && alias.bytes().all(|byte| byte.is_ascii_hexdigit())
+        alias.len() == SHORT_ID && alias.bytes().all(|byte| byte.is_ascii_hexdigit())
     })
 }
 
@@ -116,5 +126,3 @@ fn is_placed_task(state: &ClusterState, endpoint: &Endpoint, name: &str) -> bool
         && has_replica
         && claimants.all(|claimant| claimant.node == endpoint.node)
 }
-
-const SHORT_ID_CHARS: usize = 12;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use api::compose::SERVICE;
 use gossip::service::{Backend, Health, HealthGate, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, ContainerDetails, Endpoint, EndpointId, Network, NetworkSettings};
+use keeper_types::discovery::SHORT_ID;
 
 use super::caddy;
 use crate::Unreachable;
@@ -210,7 +211,6 @@ pub(super) fn is_like_id(text: &str) -> bool {
 
 /// The Compose project that is shown for a service without one.
 pub(super) const NO_PROJECT: &str = "overlayd";
-pub(super) const SHORT_ID: usize = 12;
 /// The labels in which the CNI and netavark plugins store the container's ID.
 const PLUGIN_IDS: [&str; 2] = ["overlayd.cni.container", "overlayd.netavark.container"];
 /// The prefix of the endpoint options that the Docker plugin stores as labels.

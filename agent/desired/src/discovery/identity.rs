@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use data_encoding::HEXLOWER;
 use gossip::{ClusterState, Hash, NodeId};
+use keeper_types::discovery::SHORT_ID;
 
-use super::entries::{Entry, SHORT_ID, is_like_id};
+use super::entries::{Entry, is_like_id};
 
 /// Replaces invalid and duplicate IDs and names. Of two claimants, the earlier entry wins.
 pub(super) fn assign(entries: &mut [Entry<'_>], state: &ClusterState, local: NodeId) {

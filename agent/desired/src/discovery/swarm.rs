@@ -10,11 +10,12 @@ use std::net::IpAddr;
 use gossip::service::{Backend, EndpointMode, PublishedPort, Service};
 use gossip::{ClusterState, Deployment, EndpointId, Network, NetworkId, NodeId, ServiceId};
 use ipnet::IpNet;
+use keeper_types::discovery::SHORT_ID;
 use keeper_types::discovery::swarm::{self as shown, Attachment, Node, Port, Swarm, Task};
 use types::spec::SwarmService;
 use types::swarm_api::STACK_NAMESPACE;
 
-use super::entries::{SHORT_ID, compose_name, is_like_id, is_not_ready_yet, is_trusted_service};
+use super::entries::{compose_name, is_like_id, is_not_ready_yet, is_trusted_service};
 use super::identity::derived_id;
 use super::traefik::{self, Definitions, Labels};
 use super::{caddy, header, stand_ins};

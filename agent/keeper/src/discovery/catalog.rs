@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use keeper_types::discovery::swarm::Swarm;
-use keeper_types::discovery::{Container, Network};
+use keeper_types::discovery::{Container, Network, SHORT_ID};
 use types::side_by_side;
 use types::swarm_api::SWARM_SOCKET;
 
@@ -294,7 +294,5 @@ fn service_events(old: &Swarm, new: &Swarm, time: Duration) -> Vec<Event> {
     events.collect()
 }
 
-/// The length of the usual abbreviation of a container's ID.
-const SHORT_ID: usize = 12;
 /// How many events are kept in addition to those of the last change.
 const HISTORY: usize = 1024;

@@ -18,6 +18,8 @@ use self::swarm::{Attachment, Swarm};
 pub const DIRECTORY: &str = "discovery";
 /// The name of the socket in a network's directory.
 pub const SOCKET: &str = "docker.sock";
+/// The length of the usual abbreviation of a container's ID.
+pub const SHORT_ID: usize = 12;
 
 /// The networks that have a discovery socket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
