@@ -100,6 +100,11 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// `PROJECT_KEY`, by which commands and Swarm name the service.
+    pub(crate) fn full_name(&self) -> String {
+        format!("{}_{}", self.project, self.key)
+    }
+
     /// Whether a run waits until its containers have exited with 0.
     pub(crate) fn must_complete(&self) -> bool {
         self.kind == Kind::Job || self.is_awaited

@@ -33,7 +33,7 @@ fn swarm_hosts<'a>(fleet: &'a Fleet, world: &World) -> Vec<&'a Host> {
 
 /// Whether `name` is Swarm's name for the service.
 fn is_named(service: &Service, name: &str) -> bool {
-    name.eq_ignore_ascii_case(&format!("{}_{}", service.project, service.key))
+    name.eq_ignore_ascii_case(&service.full_name())
 }
 
 /// Whether the service's container on `node` mounts the volume that `task` has at `target`.
