@@ -79,6 +79,17 @@ impl From<Report> for ExecError {
     }
 }
 
+impl From<mounts::MountError> for ExecError {
+    fn from(error: mounts::MountError) -> Self {
+        Self::Failed(Report::Failed {
+            exit: FAILED,
+            what: error.to_string(),
+            why: std::error::Error::source(&error).map(ToString::to_string),
+            hint: error.hint().map(str::to_owned),
+        })
+    }
+}
+
 fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<!, ExecError> {
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|errno| failed("cannot set the sandbox's parent-death signal", errno))?;
@@ -93,19 +104,14 @@ fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<!, ExecError> {
     nix::sched::unshare(namespaces)
         .map_err(|errno| failed("cannot create the sandbox's namespaces", errno.desc()))?;
     set_loopback_up().map_err(|error| failed("cannot bring up the loopback device", error))?;
-    mounts::prepare(&args.names).map_err(|error| {
-        ExecError::Failed(Report::Failed {
-            exit: FAILED,
-            what: error.to_string(),
-            why: std::error::Error::source(&error).map(ToString::to_string),
-            hint: error.hint().map(str::to_owned),
-        })
-    })?;
+    mounts::prepare(&args.names)?;
 
     pipes.report(&Report::Ready).map_err(|_| ExecError::Abandoned)?;
     let go = pipes.go().ok_or(ExecError::Abandoned)?;
 
-    rustix::system::sethostname(args.names.hostname.as_ref().unwrap_or(&go.hostname).as_bytes())
+    let hostname = args.names.hostname.as_ref().unwrap_or(&go.hostname);
+    mounts::add_hosts(&args.names, hostname, &go.addresses)?;
+    rustix::system::sethostname(hostname.as_bytes())
         .map_err(|errno| failed("cannot set the sandbox's host name", errno))?;
     signals::release().map_err(|errno| failed("cannot unblock signals", errno.desc()))?;
     let endpoint = go.endpoint.map(|id| (ENDPOINT_VARIABLE, id));

@@ -13,6 +13,8 @@ mod resolver_files;
 mod signals;
 mod spawn;
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 pub use checks::{CheckArgs, check, forget_checks};
@@ -57,6 +59,8 @@ enum Report {
 struct StartMessage {
     /// The sandbox's host name.
     hostname: String,
+    /// The addresses that `/etc/hosts` lists for the host name.
+    addresses: Vec<IpAddr>,
     /// The endpoint's id, if it has one.
     endpoint: Option<String>,
 }

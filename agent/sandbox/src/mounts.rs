@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -67,8 +68,6 @@ pub(super) fn prepare_with(names: &Names, files: Option<&ResolverFiles>) -> Resu
     })?;
     if let Some((files, target)) = files.zip(fs::canonicalize(HOSTS).ok()) {
         replace(&target, |_| files.hosts_file())?;
-    } else if !names.hosts.is_empty() {
-        replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }
 
     // Mask the host's resolver sockets. The C library queries these Unix sockets before DNS, and a
@@ -78,6 +77,20 @@ pub(super) fn prepare_with(names: &Names, files: Option<&ResolverFiles>) -> Resu
             .map_err(|errno| MountError::Place { path: socket.to_owned(), source: errno.into() })?;
     }
     Ok(())
+}
+
+/// Adds the `--add-host` entries and the `addresses` of `hostname` to `/etc/hosts`. Call it after
+/// [`prepare`]. On a host without that file, only DNS resolves the host name.
+pub(super) fn add_hosts(
+    names: &Names,
+    hostname: &str,
+    addresses: &[IpAddr],
+) -> Result<(), MountError> {
+    let target = fs::canonicalize(HOSTS).unwrap_or_else(|_| HOSTS.into());
+    if names.hosts.is_empty() && (addresses.is_empty() || !target.exists()) {
+        return Ok(());
+    }
+    replace(&target, |hosts| names.hosts_file(hostname, addresses, hosts))
 }
 
 /// Mounts a file over `target`. `own` derives its content from the host's file.

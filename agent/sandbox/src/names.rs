@@ -42,11 +42,15 @@ impl Names {
         hostname.chain(hosts).chain(search).chain(options).collect()
     }
 
-    /// The host's /etc/hosts with the added entries first, because the first match wins.
-    pub(super) fn hosts_file(&self, hosts: &str) -> String {
+    /// The host's /etc/hosts, after the added entries and the `addresses` of the sandbox's
+    /// `hostname`. The first match wins.
+    pub(super) fn hosts_file(&self, hostname: &str, addresses: &[IpAddr], hosts: &str) -> String {
         let mut file = String::new();
         for HostLine { name, address } in &self.hosts {
             let _ = writeln!(file, "{address}\t{name}");
+        }
+        for address in addresses {
+            let _ = writeln!(file, "{address}\t{hostname}");
         }
         file + hosts
     }
@@ -116,8 +120,8 @@ mod tests {
         let names =
             Names { hosts: vec!["db:192.0.2.1".parse().expect("a line")], ..Names::default() };
         assert_eq!(
-            names.hosts_file("127.0.0.1 localhost\n"),
-            "192.0.2.1\tdb\n127.0.0.1 localhost\n"
+            names.hosts_file("web", &[[10, 0, 0, 2].into()], "127.0.0.1 localhost\n"),
+            "192.0.2.1\tdb\n10.0.0.2\tweb\n127.0.0.1 localhost\n"
         );
         assert_eq!(names.arguments(), ["--add-host=db:192.0.2.1"]);
     }

@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus};
@@ -70,7 +71,8 @@ pub async fn run(
         // cannot run.
         let checks = Checks::listen(client.socket(), helper.child.id()).ok();
         let endpoints = attach(client, helper.child.id(), requests).await?;
-        helper.go(endpoints.first()).await?;
+        let addresses = hostname_addresses(client, &endpoints).await?;
+        helper.go(endpoints.first(), addresses).await?;
         match helper.report().await? {
             Some(failed) => {
                 detach(client, &endpoints).await;
@@ -163,12 +165,20 @@ impl Helper {
         if line.is_empty() { Ok(None) } else { Ok(Some(serde_json::from_str(&line)?)) }
     }
 
-    async fn go(&mut self, endpoint: Option<&Endpoint>) -> anyhow::Result<()> {
+    async fn go(
+        &mut self,
+        endpoint: Option<&Endpoint>,
+        addresses: Vec<IpAddr>,
+    ) -> anyhow::Result<()> {
         let hostname = match endpoint {
             Some(endpoint) => hostname(endpoint),
             None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         };
-        let go = StartMessage { hostname, endpoint: endpoint.map(|endpoint| endpoint.id.clone()) };
+        let go = StartMessage {
+            hostname,
+            addresses,
+            endpoint: endpoint.map(|endpoint| endpoint.id.clone()),
+        };
         let mut line = serde_json::to_vec(&go)?;
         line.push(b'\n');
         let mut pipe = self.go.take().expect("the start message is sent once");
@@ -262,6 +272,21 @@ fn hostname(endpoint: &Endpoint) -> String {
         name.pop();
     }
     name
+}
+
+/// The addresses that the sandbox's host name resolves to. As in a container, they include an IPv6
+/// address only if its network asks for that.
+async fn hostname_addresses(
+    client: &Client,
+    endpoints: &[Endpoint],
+) -> Result<Vec<IpAddr>, Failure> {
+    let mut addresses = Vec::new();
+    for endpoint in endpoints {
+        let network = client.network_summary(&endpoint.network).await?.network;
+        let omits_ipv6 = network.ipv4_only_hostname && endpoint.ips.iter().any(IpAddr::is_ipv4);
+        addresses.extend(endpoint.ips.iter().copied().filter(|ip| ip.is_ipv4() || !omits_ipv6));
+    }
+    Ok(addresses)
 }
 
 /// Attaches the process's sandbox to each network in order. If one fails, none stays attached.

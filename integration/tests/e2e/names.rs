@@ -145,6 +145,8 @@ fn own_resolver_and_hostname(lab: &Lab) -> Result<()> {
     let resolv = run(&["cat", "/etc/resolv.conf"])?;
     ensure!(resolv.contains("nameserver 127.0.0.11") && resolv.contains("ndots:0"), "{resolv}");
     ensure!(run(&["uname", "-n"])?.trim() == "web", "the hostname is not the endpoint's name");
+    let own = run(&["hostname", "-i"])?;
+    ensure!(own.trim().parse::<Ipv4Addr>().is_ok(), "the hostname resolves to {own}");
     ensure!(
         std::fs::read_to_string("/etc/resolv.conf")? == before,
         "the machine's resolv.conf has changed"
