@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use keeper_types::discovery::SHORT_ID;
 use keeper_types::discovery::swarm::{self as shown, Attachment, Node, Port, Swarm, Task};
 use types::spec::SwarmService;
-use types::swarm_api::STACK_NAMESPACE;
+use types::swarm_api::{STACK_NAMESPACE, is_task_id_of};
 
 use super::entries::{compose_name, is_like_id, is_not_ready_yet, is_trusted_service};
 use super::identity::derived_id;
@@ -205,20 +205,23 @@ impl<'a> Scope<'a> {
 }
 
 /// Replaces each ID that several tasks claim, because a node chooses the IDs in its tasks' names.
-/// If only one of them is on a manager, that one keeps it.
+/// The best claimant keeps it, unless another is as good. A task on a manager ranks first, and then
+/// one on the node that the ID is bound to.
 fn make_task_ids_unique(
     services: &mut BTreeMap<String, shown::Service>,
     nodes: &BTreeMap<String, Node>,
 ) {
     let is_on_manager = |task: &Task| nodes.get(&task.node).is_some_and(|node| node.is_manager);
+    let rank = |task: &Task| (is_on_manager(task), is_task_id_of(&task.node, &task.id));
     let mut claimants = BTreeMap::<String, Vec<&mut Task>>::new();
     for task in services.values_mut().flat_map(|service| &mut service.tasks) {
         claimants.entry(task.id.clone()).or_default().push(task);
     }
     for tasks in claimants.into_values().filter(|tasks| tasks.len() > 1) {
-        let has_owner = tasks.iter().filter(|task| is_on_manager(task)).count() == 1;
+        let best = tasks.iter().map(|task| rank(task)).max().unwrap_or_default();
+        let has_owner = tasks.iter().filter(|task| rank(task) == best).count() == 1;
         for (index, task) in tasks.into_iter().enumerate() {
-            if has_owner && is_on_manager(task) {
+            if has_owner && rank(task) == best {
                 continue;
             }
             task.id = swarm_id(format!("{} {index}", task.id).as_bytes());

@@ -28,7 +28,10 @@ fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 impl Proxy {
     fn new() -> Self {
-        let mut scene = Scene::new(3);
+        Self::in_scene(Scene::new(3))
+    }
+
+    fn in_scene(mut scene: Scene) -> Self {
         let app = scene.network("app", "10.0.0.0/24");
         scene.cluster.grant(0, 2, app, (64, 127));
         scene.cluster.state.networks.get_mut(&app).expect("made").settings.discovery = true;
@@ -38,7 +41,7 @@ impl Proxy {
     /// Starts a Docker container that names `web` as its service.
     fn start(&mut self, host: usize, name: &str, labels: &[(&str, &str)]) -> EndpointId {
         let n = self.scene.cluster.state.endpoints.len() + 1;
-        let address = format!("10.0.0.{}", [10, 140, 70][host] + n);
+        let address = format!("10.0.0.{}", [10, 140, 70, 40][host] + n);
         let id = self.scene.cluster.endpoint(host, self.app, name, &address);
         self.scene.body(id).service = Some("web".into());
         self.scene.body(id).container = Some(Box::new(ContainerDetails {

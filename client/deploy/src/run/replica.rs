@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use api::error::Failure;
 use api::types::{BackendHealth, HealthGate};
 use tokio::time::Instant;
+use types::swarm_api::task_id;
 
 use self::gate::Gate;
 pub(super) use self::port_survey::{listening_ports, targets};
@@ -18,7 +19,7 @@ use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
 use super::readiness::{Uptime, Verdict, as_backend};
 use super::replica_addresses::NewReplica;
-use crate::model::{Condition, Container, Kind, Service, ServicePlan, State, digest};
+use crate::model::{Condition, Container, Kind, Service, ServicePlan, State, Step, digest};
 use crate::render::{Site, compose_file};
 
 /// What a wait requires, besides Docker's health.
@@ -41,8 +42,8 @@ pub(super) enum Role<'a> {
         inherit: &'a BTreeMap<String, String>,
         slot: Option<u32>,
         plan: &'a ServicePlan,
-        /// The container that it replaces.
-        old: Option<&'a Container>,
+        /// The step of `plan` that creates it.
+        step: &'a Step,
     },
     Standby,
 }
@@ -113,10 +114,10 @@ impl<'a> Replica<'a> {
         let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
         let node = &run.prepared.world.nodes[node];
         let owners = &owners;
-        let tag = &unique_tag();
+        let tag = &unique_tag(&node.id);
         let (inherit, slot, reservation) = match role {
-            Role::Replica { inherit, slot, plan, old } => {
-                let replica = NewReplica { service, plan, node, slot, old, tag };
+            Role::Replica { inherit, slot, plan, step } => {
+                let replica = NewReplica { service, plan, node, slot, step, tag };
                 (inherit, slot, Box::pin(replica.reserve(run)).await?)
             }
             Role::Standby => (&BTreeMap::new(), None, None),
@@ -383,11 +384,12 @@ impl<'a> Replica<'a> {
     }
 }
 
-/// A value for [`Site::tag`]. The counter separates the containers of one clock tick.
-fn unique_tag() -> String {
+/// A value for [`Site::tag`], which is also the task's ID. The counter separates the containers of
+/// one clock tick.
+fn unique_tag(node_id: &str) -> String {
     static CREATED: AtomicU64 = AtomicU64::new(0);
     let unique = (SystemTime::now(), CREATED.fetch_add(1, Ordering::Relaxed));
-    digest(&[format!("{unique:?}").as_bytes()])[..16].to_owned()
+    task_id(node_id, &digest(&[format!("{unique:?}").as_bytes()]))
 }
 
 /// How long a container without a health check must run to count as ready.

@@ -3,7 +3,7 @@
 use gossip::{Deployment, Project};
 use keeper_types::discovery::swarm::{self, Swarm};
 use types::spec::SwarmService;
-use types::swarm_api::{MOUNTED_SOCKET, STACK_NAMESPACE, SWARM_SOCKET};
+use types::swarm_api::{MOUNTED_SOCKET, STACK_NAMESPACE, SWARM_SOCKET, task_id};
 
 use super::*;
 
@@ -228,5 +228,26 @@ fn a_template_with_a_custom_prefix_reads_labels_only_where_it_is_shown() {
         proxy.deploy(&[("public", "{{.Spec.Labels.domain}}"), ("domain", "a.example")]);
         let labels = proxy.web("app").expect("it is listed").labels;
         assert_eq!(labels.contains_key("domain"), is_shown);
+    }
+}
+
+#[test]
+fn a_workers_task_keeps_the_id_that_another_worker_claims() {
+    for (owner, owners_slot) in [(2, 3), (3, 4)] {
+        let mut proxy = Proxy::in_scene(Scene::new(4));
+        proxy.scene.cluster.grant(0, 3, proxy.app, (32, 63));
+        proxy.deploy(&[]);
+        let id = task_id(&proxy.scene.cluster.node(owner).to_string(), "0123456789");
+        for (host, slot) in [(2, 3), (3, 4)] {
+            let worker = proxy.scene.cluster.node(host);
+            proxy.deployment().slots.insert(slot, worker);
+            let endpoint = proxy.start(host, &format!("web-{host}"), &[]);
+            proxy.scene.body(endpoint).labels = map(&[(PROJECT, "shop"), (SERVICE, "web")]);
+            proxy.scene.body(endpoint).aliases = [format!("shop_web.{slot}.{id}")].into();
+        }
+        let tasks = proxy.web(SWARM_SOCKET).expect("it is listed").tasks;
+        assert_eq!(tasks.len(), 2);
+        let owners = tasks.iter().filter(|task| task.id == id).map(|task| task.slot);
+        assert_eq!(Vec::from_iter(owners), [owners_slot]);
     }
 }
