@@ -17,6 +17,8 @@ pub struct Quarantine {
     /// The owners that refused a request although they have unused addresses, each with its number
     /// of unused addresses.
     pub(super) elsewhere: Vec<(String, u128)>,
+    /// Whether one of those owners has replicas, for which it may have reserved the addresses.
+    pub(super) may_be_reserved: bool,
 }
 
 impl Quarantine {
@@ -26,7 +28,7 @@ impl Quarantine {
             Some(AllocateError::Full { quarantined, next_ms: Some(at_ms), .. }) => Self {
                 count: *quarantined,
                 next_ms: at_ms.saturating_sub(now_ms),
-                elsewhere: Vec::new(),
+                ..Self::default()
             },
             _ => Self::default(),
         }
@@ -49,9 +51,11 @@ impl fmt::Display for Quarantine {
             let seconds = QUARANTINE_MS / 1000;
             write!(
                 f,
-                "; {count} being attached or in quarantine on {owner}, for up to {seconds} s, \
-                 unless they are reserved for stopped replicas"
+                "; {count} being attached or in quarantine on {owner}, for up to {seconds} s"
             )?;
+        }
+        if self.may_be_reserved {
+            f.write_str(", unless they are reserved for stopped replicas")?;
         }
         Ok(())
     }

@@ -99,9 +99,13 @@ impl Allocator {
             // Omit owners that refused because this node has many unused addresses. Such a refusal
             // does not indicate a quarantine.
             exhausted.retain(|owner| !has_enough(&state, &space, *owner, self.id(), None));
-            let owners = self.candidates(&state, &space, None).into_iter();
-            let owners = owners.filter(|(owner, _)| exhausted.contains(owner));
-            quarantine.elsewhere = owners.map(|(id, free)| (state.node_name(id), free)).collect();
+            for (owner, free) in self.candidates(&state, &space, None) {
+                if exhausted.contains(&owner) {
+                    quarantine.elsewhere.push((state.node_name(owner), free));
+                    quarantine.may_be_reserved |=
+                        state.deployments.values().any(|record| record.nodes.contains_key(&owner));
+                }
+            }
         }
         if silent.is_empty() {
             return Err(self.full(ring, quarantine));

@@ -421,6 +421,7 @@ async fn while_an_owner_is_down_own_quarantine_is_cut_short_and_anothers_is_repo
     let error = worker.attach(app, &[]).await.expect_err("the live owner has none to grant");
     let note = format!("; {own} being attached or in quarantine on host0, for up to 30 s");
     assert!(error.to_string().contains(&note), "{error}");
+    assert!(!error.to_string().contains("replicas"), "{error}");
     assert_eq!(error.code(), "owner_unreachable");
     assert!(error.hint().is_some_and(|hint| hint.contains("restart the owner")));
     first.run_jobs(app, own * 2).await;
