@@ -24,7 +24,7 @@ pub(crate) use containers::{
 };
 pub(crate) use exec::Container;
 pub(crate) use identity::{IDENTIFY, identify, identify_on};
-pub(crate) use requester::Requesters;
+pub(crate) use requester::{Requesters, is_ruled_out};
 pub(crate) use startup::Startup;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub(crate) use suspect::Suspect;

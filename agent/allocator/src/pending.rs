@@ -21,6 +21,11 @@ impl PendingAddresses {
         all.insert((network, address), (Instant::now(), addresses));
     }
 
+    /// Whether `address` still waits for its endpoint.
+    pub fn contains(&self, network: NetworkId, address: IpAddr) -> bool {
+        self.0.lock().get(&(network, address)).is_some_and(|(since, _)| since.elapsed() < UNUSED)
+    }
+
     /// Removes and returns the allocation of `address`.
     pub fn take(&self, network: NetworkId, address: IpAddr) -> Option<Addresses> {
         self.0.lock().remove(&(network, address)).map(|(_, addresses)| addresses)

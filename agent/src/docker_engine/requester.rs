@@ -15,6 +15,7 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, NetworkInspect};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptions};
+use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 
@@ -52,7 +53,7 @@ impl Requesters {
             return Ok(None);
         }
         let candidates = candidates(&containers, &docker.inspect_network(network, None).await?);
-        let max_silence = (begun.elapsed() * 10).clamp(MIN_SILENCE, MAX_SILENCE);
+        let max_silence = max_silence(begun.elapsed());
         // Inspect the wanted containers first, because the search ends once all of them have
         // responded.
         let mut ids: Vec<_> = candidates.keys().cloned().collect();
@@ -91,6 +92,29 @@ impl Requesters {
         }
         None
     }
+}
+
+/// Whether the requester is certainly none of the containers that have all of `labels`, each given
+/// as `KEY=VALUE`. That is so if Docker has none, or if all of them respond.
+pub(crate) async fn is_ruled_out(docker: &Docker, labels: Vec<String>) -> bool {
+    let begun = Instant::now();
+    let filters = Some([("label".to_owned(), labels)].into());
+    let options = ListContainersOptions { all: true, filters, ..Default::default() };
+    let Ok(containers) = docker.list_containers(Some(options)).await else { return false };
+    let max_silence = max_silence(begun.elapsed());
+    let mut probes = FuturesUnordered::new();
+    for container in containers {
+        probes.push(responds(docker.clone(), container.id.unwrap_or_default()));
+    }
+    while !probes.is_empty() {
+        let Ok(Some(Some(_))) = timeout(max_silence, probes.next()).await else { return false };
+    }
+    true
+}
+
+/// How long to wait for the next response, if Docker has just responded within `latency`.
+fn max_silence(latency: Duration) -> Duration {
+    (latency * 10).clamp(MIN_SILENCE, MAX_SILENCE)
 }
 
 /// Returns `id` when Docker has shown that the container is not locked, and `None` if the request

@@ -101,7 +101,7 @@ async fn requester(
 }
 
 /// Docker's ID of a network, if exactly one Docker network maps to it.
-pub(super) fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
+fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
     let persisted = agent.local.state();
     let mut ids = persisted.docker_networks.iter().filter(|(_, id)| **id == network);
     ids.next().filter(|_| ids.next().is_none()).map(|(docker_id, _)| docker_id.clone())

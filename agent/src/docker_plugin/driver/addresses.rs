@@ -107,7 +107,7 @@ pub(super) async fn reserve(
     if let Some(address) = wanted
         && let Some(holder) = joined.host.replica_addresses.holder(address)
     {
-        replica_addresses::check_requester(agent, network, address, &holder).await?;
+        replica_addresses::check_requester(agent, joined, network, address, &holder).await?;
         // The last container stays recorded. It may have no static address, and return in a rollback.
         return endpoints::addresses::take(agent, joined, network, &claim, Some(is_v6)).await;
     }

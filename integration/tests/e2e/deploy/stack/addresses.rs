@@ -107,6 +107,7 @@ fn withstands_competitors(fleet: &Fleet<'_>, engine: &Engine<'_>) -> Result<Stri
     let stopped = fleet.containers("db")?[1].pop().context("h2 has no container of db")?;
     let address = address_of(&stopped)?;
     engine.docker(&["stop", &stopped])?;
+    refuses_connection(engine, &address)?;
     // A new agent has no quarantine.
     engine.host.kill_agent()?;
     engine.docker(&["container", "prune", "--force"])?;
@@ -119,10 +120,20 @@ fn withstands_competitors(fleet: &Fleet<'_>, engine: &Engine<'_>) -> Result<Stri
     engine.docker(&["rm", "--force", other.trim()])?;
     let refusal = engine.refusal(&run_with(&address))?;
     ensure!(refusal.contains("by a stopped replica of shop_db"), "{refusal}");
+    refuses_connection(engine, &address)?;
     fleet.engines[0].refusal(&run_with(&address))?;
     let run = ["run", "--network", "shop_back", "--ip", &address, "--", "true"];
     engine.host.overlayd(&run)?.explains(125, &["by a replica of shop_db"])?;
     Ok(address)
+}
+
+/// Requires that a running container cannot connect with a reserved address.
+fn refuses_connection(engine: &Engine<'_>, address: &str) -> Result<()> {
+    let other = engine.docker(&["run", "-d", "--network", "own", "image", "sleep", "3600"])?;
+    let other = other.trim();
+    let refusal = engine.refusal(&["network", "connect", "--ip", address, "shop_back", other])?;
+    ensure!(refusal.contains("replica of shop_db"), "{refusal}");
+    engine.docker(&["rm", "--force", other]).map(drop)
 }
 
 fn run_with(address: &str) -> [&str; 8] {
