@@ -134,10 +134,6 @@ enum Choice {
 impl Demand<'_> {
     async fn reserve(&self, agent: &Agent, joined: &Joined) -> Result<IpAddr, Failure> {
         let store = &joined.host.replica_addresses;
-        let insert = |address| {
-            let stored = store.insert(address, self.holder);
-            stored.map(|()| address).map_err(|error| Failure::internal(ErrorCode::Disk, &error))
-        };
         let take = async |wanted: &[IpAddr]| {
             let claim = Claim { network: self.network.id, name: None, wanted };
             let is_v6 = Some(self.subnet.addr().is_ipv6());
@@ -146,18 +142,24 @@ impl Demand<'_> {
         let choice =
             self.choose(&joined.state(), joined.id, &agent.local.state(), &store.holders());
         let taken = match choice {
-            Choice::Keep(address) => return insert(address),
+            Choice::Keep(address) => return self.store(joined, address).await,
             Choice::Prefer(address) => match take(&[address]).await {
                 Ok(taken) => taken,
                 Err(_) => take(&[]).await?,
             },
             Choice::Allocate => take(&[]).await?,
         };
-        let stored = taken.first().map(insert);
+        let stored = match taken.first() {
+            Some(address) => self.store(joined, address).await,
+            None => Err(Failure::not_found(ErrorCode::NoAddress, "no address was allocated")),
+        };
         taken.release();
-        stored.unwrap_or_else(|| {
-            Err(Failure::not_found(ErrorCode::NoAddress, "no address was allocated"))
-        })
+        stored
+    }
+
+    async fn store(&self, joined: &Joined, address: IpAddr) -> Result<IpAddr, Failure> {
+        let stored = joined.host.replica_addresses.insert(address, self.holder.clone()).await;
+        stored.map(|()| address).map_err(|error| Failure::internal(ErrorCode::Disk, &error))
     }
 
     fn choose(
@@ -175,6 +177,8 @@ impl Demand<'_> {
         let is_owned = last_addresses::is_owned(state, node, self.network, address);
         let mut users = state.endpoints.with(Tag::Address(self.network.id, address));
         let is_kept = match users.find(|endpoint| endpoint.node == node) {
+            // The endpoint is not of the container that is replaced, but may be of the same service.
+            Some(_) if !self.previous.contains(&address) => false,
             // The endpoint of a container that has just restarted has no name and no labels yet.
             Some(user) if user.body.name.is_none() => local.engines.contains_key(&user.body.id),
             Some(user) => {
@@ -197,57 +201,4 @@ const ANY_SUBNET_API: ClientVersion = ClientVersion { major_version: 1, minor_ve
 const MAX_NAME: usize = 255;
 
 #[cfg(test)]
-mod tests {
-    use desired::testing::Cluster;
-
-    use super::*;
-
-    fn slot(replica: &str) -> Holder {
-        Holder { project: "shop".into(), service: "db".into(), replica: replica.into() }
-    }
-
-    fn ip(last: u8) -> IpAddr {
-        [10, 0, 0, last].into()
-    }
-
-    /// The choice for a slot, while slots 1 and 2 hold the addresses that end in 11 and 12.
-    fn choose(cluster: &Cluster, replica: &str, previous: &[IpAddr]) -> Choice {
-        let network = cluster.state.find_network("app").expect("created");
-        let holders = [
-            (ip(11), slot("1")),
-            (ip(12), slot("2")),
-            ("9.0.0.3".parse().expect("an address"), slot("3")),
-        ];
-        let demand = Demand {
-            holder: &slot(replica),
-            network,
-            subnet: "10.0.0.0/24".parse().expect("a subnet"),
-            previous: &previous.iter().copied().collect(),
-        };
-        demand.choose(&cluster.state, cluster.node(0), &PersistentState::default(), &holders.into())
-    }
-
-    #[test]
-    fn replica_gets_its_own_reservation_and_never_that_of_another() {
-        let mut cluster = Cluster::new(1);
-        cluster.network(0, "app", "10.0.0.0/24");
-        assert_eq!(choose(&cluster, "2", &[]), Choice::Keep(ip(12)));
-        assert_eq!(choose(&cluster, "2", &[ip(11)]), Choice::Keep(ip(12)));
-        assert_eq!(choose(&cluster, "3", &[ip(11)]), Choice::Allocate);
-    }
-
-    #[test]
-    fn address_that_may_be_taken_goes_through_the_allocator() {
-        let mut cluster = Cluster::new(2);
-        let app = cluster.network(0, "app", "10.0.0.0/24");
-        assert_eq!(choose(&cluster, "3", &[ip(13)]), Choice::Prefer(ip(13)), "not reserved");
-        cluster.endpoint(0, app, "web", "10.0.0.11");
-        assert_eq!(choose(&cluster, "1", &[]), Choice::Prefer(ip(11)), "web has it");
-        let mut with_vip = Cluster::new(1);
-        let other = with_vip.network(0, "app", "10.0.0.0/24");
-        with_vip.service(0, other, "web", "10.0.0.11");
-        assert_eq!(choose(&with_vip, "1", &[]), Choice::Prefer(ip(11)), "a VIP has it");
-        cluster.grant(0, 1, app, (12, 12));
-        assert_eq!(choose(&cluster, "2", &[]), Choice::Prefer(ip(12)), "another node owns it");
-    }
-}
+mod tests;

@@ -23,11 +23,14 @@ pub(super) async fn run(
         let state = states.borrow_and_update().clone();
         let listed = listings.borrow_and_update().clone();
         if let Some(containers) = listed {
+            let of_containers = holders(&containers);
+            let node = joined.id;
             // A host that has lost its database has no records until a peer responds.
-            let is_expected = |holder: &Holder| {
-                joined.is_alone() || expects_container(&state, joined.id, &containers, holder)
+            let is_alone = joined.is_alone();
+            let is_expected = move |holder: &Holder| {
+                is_alone || expects_container(&state, node, &containers, holder)
             };
-            let stored = joined.host.replica_addresses.reconcile(holders(&containers), is_expected);
+            let stored = joined.host.replica_addresses.reconcile(of_containers, is_expected).await;
             if let Err(error) = stored {
                 warn!(%error, "cannot update the reserved addresses of replicas");
             }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use allocator::Allocator;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
 use super::data_dir::REPLICA_ADDRESSES;
 use super::reserve;
@@ -42,12 +43,14 @@ impl Holder {
 /// The holder of each reserved address. Subnets do not overlap, so an address implies its network.
 pub(crate) type Holders = BTreeMap<IpAddr, Holder>;
 
-/// The reservations. The allocator learns of each change once it is durable.
-#[derive(Debug)]
+/// The reservations. The allocator learns of each change once it is durable. Clones share them.
+#[derive(Clone, Debug)]
 pub(crate) struct ReplicaAddressStore {
     path: PathBuf,
     allocator: Arc<Allocator>,
-    entries: Mutex<Entries>,
+    entries: Arc<Mutex<Entries>>,
+    /// Held for a whole change, and taken before `entries`. Readers do not wait for the disk.
+    writing: Arc<Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +67,7 @@ impl ReplicaAddressStore {
         let stored = std::fs::read(&path).ok().and_then(|file| serde_json::from_slice(&file).ok());
         let entries = Entries { holders: stored.unwrap_or_default(), ..Entries::default() };
         allocator.set_replica_addresses(service_names(&entries.holders));
-        Self { path, allocator, entries: Mutex::new(entries) }
+        Self { path, allocator, entries: Arc::new(Mutex::new(entries)), writing: Arc::default() }
     }
 
     pub(crate) fn holders(&self) -> Holders {
@@ -79,13 +82,14 @@ impl ReplicaAddressStore {
     ///
     /// # Errors
     /// The file cannot be written. Nothing has changed.
-    pub(crate) fn insert(&self, address: IpAddr, holder: &Holder) -> io::Result<()> {
-        let mut entries = self.entries.lock();
-        let mut holders = entries.holders.clone();
-        holders.insert(address, holder.clone());
-        self.replace(&mut entries, holders)?;
-        entries.requested.insert(address, Instant::now());
-        Ok(())
+    pub(crate) async fn insert(&self, address: IpAddr, holder: Holder) -> io::Result<()> {
+        self.replace(move |entries| {
+            entries.requested.insert(address, Instant::now());
+            let mut holders = entries.holders.clone();
+            holders.insert(address, holder);
+            holders
+        })
+        .await
     }
 
     /// Reserves the addresses that containers have. It releases any other, unless that was requested
@@ -93,21 +97,31 @@ impl ReplicaAddressStore {
     ///
     /// # Errors
     /// The file cannot be written. Nothing has changed.
-    pub(crate) fn reconcile(
+    pub(crate) async fn reconcile(
         &self,
         of_containers: Holders,
-        is_expected: impl Fn(&Holder) -> bool,
+        is_expected: impl Fn(&Holder) -> bool + Send + 'static,
     ) -> io::Result<()> {
-        let mut entries = self.entries.lock();
-        let holders = entries.retained(of_containers, is_expected, Instant::now());
-        self.replace(&mut entries, holders)
+        self.replace(move |entries| entries.retained(of_containers, is_expected, Instant::now()))
+            .await
     }
 
-    fn replace(&self, entries: &mut Entries, holders: Holders) -> io::Result<()> {
-        if holders != entries.holders {
+    /// Stores the holders that `change` returns. The change completes even if it is cancelled.
+    async fn replace(
+        &self,
+        change: impl FnOnce(&mut Entries) -> Holders + Send + 'static,
+    ) -> io::Result<()> {
+        let store = self.clone();
+        spawn_blocking(move || store.replace_blocking(change)).await?
+    }
+
+    fn replace_blocking(&self, change: impl FnOnce(&mut Entries) -> Holders) -> io::Result<()> {
+        let _one_at_a_time = self.writing.lock();
+        let holders = change(&mut self.entries.lock());
+        if holders != self.holders() {
             reserve::write(&self.path, &serde_json::to_vec(&holders)?)?;
             self.allocator.set_replica_addresses(service_names(&holders));
-            entries.holders = holders;
+            self.entries.lock().holders = holders;
         }
         Ok(())
     }

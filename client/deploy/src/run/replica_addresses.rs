@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ptr;
 
 use api::compose::{ADDRESS_HOLDER, reserved_addresses};
 use api::error::Failure;
@@ -10,7 +11,7 @@ use api::types::ReplicaAddressRequest;
 use codes::ErrorCode;
 
 use super::context::Run;
-use crate::model::{Container, Kind, Node, Service, ServicePlan, State};
+use crate::model::{Container, Kind, New, Node, Service, ServicePlan, State, Step};
 use crate::render::Reservation;
 use crate::view::{self, Network};
 
@@ -21,8 +22,8 @@ pub(super) struct NewReplica<'a> {
     pub(super) plan: &'a ServicePlan,
     pub(super) node: &'a Node,
     pub(super) slot: Option<u32>,
-    /// The container that it replaces, on any node.
-    pub(super) old: Option<&'a Container>,
+    /// The step of `plan` that creates the container.
+    pub(super) step: &'a Step,
     /// A value that is unique to the new container.
     pub(super) tag: &'a str,
 }
@@ -55,7 +56,7 @@ impl<'a> NewReplica<'a> {
                 run.output.notice(&format!(
                     "the address of {key} on {node} can change, because network {network} was \
                      created in that host's Docker; upgrade Docker to 29.2, or recreate the network \
-                     with `overlayd network create`"
+                     with `overlayd network create`; the next update then reserves it"
                 ));
             }
         }
@@ -67,44 +68,89 @@ impl<'a> NewReplica<'a> {
         let has_identity =
             service.has_data() || service.single_writer_mount().is_some() || service.uses_slot;
         let networks = automatic_networks(service);
+        let previous = |old| previous_addresses(old, self.containers());
         let is_kept = has_identity && plan.stop_first.is_some() && service.kind != Kind::Job;
         (is_kept && !networks.is_empty()).then(|| ReplicaAddressRequest {
             project: service.project.clone(),
             service: service.key.clone(),
             replica: self.holder(),
             networks,
-            previous: self.predecessor().map(addresses).unwrap_or_default(),
+            previous: self.predecessor().map(previous).unwrap_or_default(),
         })
     }
 
-    /// The container that had the replica on this node.
     fn predecessor(self) -> Option<&'a Container> {
-        let old = self.old.filter(|old| old.node == self.node.name)?;
-        old.slot.zip(self.slot).is_none_or(|(before, now)| before == now).then_some(old)
+        predecessor(self.step)
+    }
+
+    /// The project's containers on the node.
+    fn containers(self) -> &'a [Container] {
+        self.node.inventory.as_ref().map_or(&[], |inventory| inventory.containers.as_slice())
     }
 
     /// What tells the replica from the service's others on its node. It passes from each container
     /// to the next, because the replicas of `up` and of global services have no slots.
     fn holder(self) -> String {
-        let inherited = self.predecessor().and_then(|old| old.label(ADDRESS_HOLDER));
-        let is_alone = self.plan.after.nodes.get(&self.node.name) == Some(&1);
-        let preferred = (inherited.map(str::to_owned))
+        let preferred = (inherited_holder(self.step).map(str::to_owned))
             .or(self.slot.map(|slot| slot.to_string()))
-            .or(is_alone.then(|| ONLY_REPLICA.to_owned()))
-            .or(self.predecessor().map(Container::short_id));
+            .or_else(|| self.free_holder());
         preferred.filter(|holder| !self.is_in_use(holder)).unwrap_or_else(|| self.tag.to_owned())
+    }
+
+    /// Names a replica that has no slot and inherits no holder. Such replicas take the first holders
+    /// that are unused on the node, so one that was pruned gets its holder again.
+    fn free_holder(self) -> Option<String> {
+        let mut used = BTreeSet::<&str>::new();
+        let mut unnamed = Vec::<&Step>::new();
+        for step in &self.plan.steps {
+            let mut existing: Vec<&Container> = step.old.iter().collect();
+            match &step.new {
+                Some(New::Existing(container)) => existing.push(container),
+                Some(New::Create { node, slot: None, .. })
+                    if *node == self.node.name && inherited_holder(step).is_none() =>
+                {
+                    unnamed.push(step);
+                }
+                _ => {}
+            }
+            existing.retain(|container| container.node == self.node.name);
+            used.extend(existing.into_iter().filter_map(|own| own.label(ADDRESS_HOLDER)));
+        }
+        // The order of the steps can differ between two attempts at an update.
+        unnamed.sort_by_key(|&step| {
+            let id = predecessor(step).map(|old| &old.id);
+            (id.is_none(), id)
+        });
+        let rank = unnamed.iter().position(|step| ptr::eq(*step, self.step))?;
+        let holders = (1..).map(slotless_holder);
+        holders.filter(|holder| !used.contains(holder.as_str())).nth(rank)
     }
 
     /// Whether a container that may still run at the replica's start has the holder's addresses.
     fn is_in_use(self, holder: &str) -> bool {
-        let mut containers = self.node.inventory.iter().flat_map(|inventory| &inventory.containers);
-        containers.any(|other| {
+        self.containers().iter().any(|other| {
             other.service == self.service.key
                 && other.label(ADDRESS_HOLDER) == Some(holder)
                 && matches!(other.state, State::Running | State::Restarting)
-                && self.old.is_none_or(|old| old.id != other.id)
+                && self.step.old.as_ref().is_none_or(|old| old.id != other.id)
         })
     }
+}
+
+/// The container that had a step's replica on the node of its new container.
+fn predecessor(step: &Step) -> Option<&Container> {
+    let (node, slot) = step.new.as_ref()?.place();
+    let old = step.old.as_ref().filter(|old| old.node == node)?;
+    old.slot.zip(slot).is_none_or(|(before, now)| before == now).then_some(old)
+}
+
+fn inherited_holder(step: &Step) -> Option<&str> {
+    predecessor(step)?.label(ADDRESS_HOLDER)
+}
+
+/// The holder of a node's replica without a slot, counted from 1. Labels store these names.
+fn slotless_holder(number: u32) -> String {
+    if number == 1 { "only".to_owned() } else { format!("extra-{number}") }
 }
 
 /// The service's cluster networks, except for those on which its files state an address.
@@ -120,16 +166,27 @@ fn automatic_networks(service: &Service) -> BTreeSet<String> {
     networks
 }
 
-/// The addresses that are reserved for a container, and those that it has now.
-fn addresses(container: &Container) -> BTreeSet<IpAddr> {
-    let snapshot = &container.snapshot;
-    let endpoints = snapshot.network_settings.networks.values().flatten();
-    let current = endpoints.flat_map(|endpoint| [&endpoint.ipv4_address, &endpoint.ipv6_address]);
-    let current = current.filter_map(|address| address.parse().ok());
-    reserved_addresses(&snapshot.config.labels).chain(current).collect()
+/// The addresses that are reserved for `old`, and those that it has now. Another of `containers` can
+/// have taken one while the reservation was lost, and keeps it.
+fn previous_addresses(old: &Container, containers: &[Container]) -> BTreeSet<IpAddr> {
+    let reserved = reserved_addresses(&old.snapshot.config.labels);
+    let mut previous: BTreeSet<_> = reserved.chain(current_addresses(old)).collect();
+    let others =
+        containers.iter().filter(|other| other.id != old.id && other.state == State::Running);
+    for taken in others.flat_map(current_addresses) {
+        previous.remove(&taken);
+    }
+    previous
 }
 
-/// The holder of a replica without a slot that is alone on its node.
-const ONLY_REPLICA: &str = "only";
+fn current_addresses(container: &Container) -> Vec<IpAddr> {
+    let endpoints = container.snapshot.network_settings.networks.values().flatten();
+    let current = endpoints.flat_map(|endpoint| [&endpoint.ipv4_address, &endpoint.ipv6_address]);
+    current.filter_map(|address| address.parse().ok()).collect()
+}
+
 /// How an agent refuses a route or a call from another node that it does not have.
 const UNSUPPORTED: [ErrorCode; 2] = [ErrorCode::UnknownRoute, ErrorCode::BadRequest];
+
+#[cfg(test)]
+mod tests;

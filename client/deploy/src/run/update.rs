@@ -405,8 +405,7 @@ impl<'a> Update<'a> {
         if let (Some(New::Create { node, slot, inherit }), None) = (&task.step.new, task.replica())
         {
             let base = &self.plan.bases[node];
-            let old = task.step.old.as_ref();
-            let role = Role::Replica { inherit, slot: *slot, plan: self.plan, old };
+            let role = Role::Replica { inherit, slot: *slot, plan: self.plan, step: task.step };
             let created = Replica::create(self.run, self.service, node, base, role).await?;
             task.set_replica(Rc::new(created));
         }

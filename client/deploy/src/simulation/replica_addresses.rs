@@ -61,6 +61,28 @@ fn replicas_on_one_host_keep_their_addresses_after_any_fault() {
 }
 
 #[test]
+fn pruned_replica_beside_another_gets_its_addresses_again() {
+    with_paused_clock(async {
+        let mut file = pair("one");
+        file["services"]["db"]["volumes"][0]["source"] = json!("data");
+        file["volumes"] = json!({"data": {}});
+        let file = File::new(file);
+        let start = succeeds(&State::new(), Command::Save, &file).await.state;
+        assert_eq!(reserved(&start).len(), 2);
+        let ids = Vec::from_iter(start.containers().map(|(_, container)| container.id.clone()));
+        for pruned in [&ids[..1], &ids[1..], &ids[..]] {
+            let mut state = start.clone();
+            for id in pruned {
+                state.docker("h2").stop(id).expect("an existing container");
+            }
+            state.docker("h2").prune();
+            let repaired = succeeds(&state, Command::Save, &file).await;
+            assert_eq!(reserved(&repaired.state), reserved(&start), "{}", repaired.output);
+        }
+    });
+}
+
+#[test]
 fn only_a_replica_with_data_that_stops_first_has_a_reservation() {
     with_paused_clock(async {
         let starts_first = json!({"update_config": {"order": "start-first", "monitor": "1s"}});
