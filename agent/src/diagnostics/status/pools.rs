@@ -27,7 +27,9 @@ pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
                 // A physical network has its LAN's subnet.
                 if !network.body.is_physical() {
                     let replace = Advice::for_network(state, network).replace_network(name);
-                    hint += &format!("; or, while addresses are still free, {replace}");
+                    hint += &format!(
+                        "; or, while addresses are still free, move to a larger subnet: {replace}"
+                    );
                 }
                 problems.push(
                     problem(ProblemCode::PoolFull, message, &hint)
@@ -71,21 +73,4 @@ fn usage(space: &Space, used: BTreeSet<u128>) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use desired::testing::Cluster;
-
-    use super::*;
-
-    #[test]
-    fn endpoints_and_virtual_ips_fill_a_network() {
-        let mut cluster = Cluster::new(1);
-        let app = cluster.network(0, "app", "10.0.0.0/29,fd00::/64");
-        for n in 2..6 {
-            cluster.endpoint(0, app, &format!("e{n}"), &format!("10.0.0.{n}"));
-        }
-        assert_eq!(problems(&cluster.state, cluster.node(0)), []);
-        cluster.service(0, app, "web", "10.0.0.6");
-        let found = problems(&cluster.state, cluster.node(0));
-        assert!(matches!(&found[..], [problem] if problem.message.contains("5 of 5")), "{found:?}");
-    }
-}
+mod tests;
