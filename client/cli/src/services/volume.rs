@@ -124,11 +124,13 @@ async fn find_stack(
     let mut stacks = BTreeSet::from_iter(volumes.map(|volume| volume.stack));
     if stacks.is_empty() {
         let mut records = client.deployments().await?;
+        // A record omits the slots of removed nodes, which `--adopt` must be able to name.
+        let slot = subject.rsplit_once('.').and_then(|(_, number)| number.parse::<u32>().ok());
         records.retain(|record| {
             let service = format!("{}_{}", record.project, record.service);
-            let mut slots = record.slots.keys().map(|slot| ReplicaName::for_slot(&service, *slot));
+            let replica = slot.map(|slot| ReplicaName::for_slot(&service, slot).to_string());
             service.eq_ignore_ascii_case(subject)
-                || slots.any(|name| name.to_string().eq_ignore_ascii_case(subject))
+                || replica.is_some_and(|name| name.eq_ignore_ascii_case(subject))
         });
         stacks.extend(records.into_iter().map(|record| record.project));
     }
