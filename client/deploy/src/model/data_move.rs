@@ -38,6 +38,8 @@ pub(crate) struct DataMove {
     pub(crate) copied: BTreeSet<String>,
     /// The volumes and paths on the new node that the user has filled.
     pub(crate) adopted: BTreeSet<String>,
+    /// The slots that stay lost although others are adopted, by the key of their service.
+    pub(crate) lost_slots: BTreeMap<String, BTreeSet<u32>>,
     /// The volumes and paths that stay behind.
     pub(crate) originals: BTreeSet<String>,
     pub(crate) anonymous: Vec<UnclaimedVolume>,

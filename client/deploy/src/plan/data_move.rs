@@ -4,14 +4,16 @@
 //! refuses that before anything has changed.
 
 mod members;
+mod recovery;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, escape_untrusted};
 use api::types::{PendingMove, UnclaimedVolume};
 
 use self::members::MovingGroup;
 pub(crate) use self::members::group;
+use self::recovery::Recovery;
 use super::observed::{Observed, anonymous_volumes};
 use super::pending_move::follow_pending;
 use super::replica_slots::runs;
@@ -22,7 +24,7 @@ use crate::model::{
     ServiceName, Source, World,
 };
 use crate::render::mount_label::MountLabel;
-use crate::templates::swarm::{names_task, slot_sources};
+use crate::templates::swarm::names_task;
 
 /// Plans the move of sealed services, and changes `world` to its result. Returns `None` if the data
 /// is on the new node already.
@@ -61,17 +63,23 @@ pub(crate) fn plan(
     let route = PendingMove { from: from.clone(), to: to.clone(), services, slot: group.slot };
     let mut planned = DataMove { route, before: world.moves.clone(), ..DataMove::default() };
     let scope = Scope::default();
-    let mut still_lost = BTreeSet::new();
+    // The other copies on the new node may be older than those that the user has restored elsewhere.
+    let only_slot = if from == to { group.named_slot } else { group.slot };
+    let mut recoveries = BTreeMap::new();
     for key in &group.keys {
         let of = avoid(Observed::new(&project.services[key], world, &scope, &BTreeSet::new()));
         check_target(&of, &planned.route)?;
-        add_named(&mut planned, &of, options)?;
+        add_named(&mut planned, &of, only_slot, options)?;
         add_containers(&mut planned, &of)?;
         if options.adopts {
             adopt_anonymous(&mut planned, &of, &options.subject);
         }
-        if lacks_a_slot(&of, &planned) {
-            still_lost.insert(String::from(ServiceName::new(key)));
+        if from == to {
+            let recovery = Recovery::assess(&of, &planned, group.named_slot);
+            if recovery.is_partial() {
+                planned.lost_slots.insert(key.clone(), recovery.lost_slots.clone());
+            }
+            recoveries.insert(String::from(ServiceName::new(key)), recovery);
         }
         planned
             .records
@@ -90,7 +98,7 @@ pub(crate) fn plan(
         ))
         .hint(ADOPT_HINT));
     }
-    apply(&planned, &still_lost, world);
+    apply(&planned, &recoveries, world);
     Ok(Some(planned))
 }
 
@@ -152,12 +160,22 @@ fn check_target(of: &Observed<'_>, route: &PendingMove) -> Result<(), Failure> {
 fn check_siblings(of: &Observed<'_>, route: &PendingMove, failure: Failure) -> Result<(), Failure> {
     let service = of.service;
     let to = route.to.as_str();
-    if let Some(mount) = common_data(service) {
+    let mut siblings = of.recorded(to);
+    let is_adoption = route.from == to;
+    // Lost slots that are adopted one by one may have shared their old node too.
+    let may_share = is_adoption && siblings == 0;
+    if is_adoption {
+        // A slot that was adopted earlier has no replica yet.
+        let mut present = slots::in_use(of);
+        present.retain(|slot| slots::recorded_node(of, *slot) == Some(to));
+        siblings = siblings.max(present.len());
+    }
+    if let Some(mount) = common_data(service).filter(|_| !may_share) {
         return Err(failure
             .because_of(format!("another slot has its own copy of the {mount} there"))
             .hint("choose another node; slots share a node only if `{{.Task.Slot}}` is in the source of each mount"));
     }
-    if count_moving(of, route) + of.recorded(to) > of.cap() {
+    if count_moving(of, route) + siblings > of.cap() {
         let limit = match service.exclusive {
             Some(what) => format!("it has {what}, so a node can run only one replica"),
             None => format!("`max_replicas_per_node` is {}", of.cap()),
@@ -195,14 +213,15 @@ fn count_moving(of: &Observed<'_>, route: &PendingMove) -> usize {
     if route.slot.is_some() { 1 } else { of.recorded(&route.from) }
 }
 
-/// Adds the named volumes and the host paths of a service.
+/// Adds the named volumes and the host paths of a service, or only those of `only_slot`.
 fn add_named(
     planned: &mut DataMove,
     of: &Observed<'_>,
+    only_slot: Option<u32>,
     options: &MoveOptions,
 ) -> Result<(), Failure> {
-    let PendingMove { from, to, slot, .. } = planned.route.clone();
-    let slots = if slot.is_some() { [slot].into() } else { slots_on(of, &from) };
+    let PendingMove { from, to, .. } = planned.route.clone();
+    let slots = if only_slot.is_some() { [only_slot].into() } else { slots_on(of, &from) };
     for slot in slots {
         for mount in of.service.data_mounts() {
             let names = source(of, mount, &from, slot).zip(source(of, mount, &to, slot));
@@ -337,20 +356,9 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
     }
 }
 
-/// Whether a slot with data of its own has neither a recorded node nor an adopted copy.
-fn lacks_a_slot(of: &Observed<'_>, planned: &DataMove) -> bool {
-    let has_data = |slot: u32| {
-        let mounts = of.service.data_mounts();
-        let mut names = mounts.filter_map(|mount| source(of, mount, &planned.route.to, Some(slot)));
-        slots::recorded(of).any(|(recorded, _)| recorded == slot)
-            || names.any(|name| planned.adopted.contains(&name))
-    };
-    slot_sources(of.service).next().is_some() && !(1..=of.service.deploy.replicas).all(has_data)
-}
-
-/// `still_lost` has the services whose loss an adoption does not repair in full.
-fn apply(planned: &DataMove, still_lost: &BTreeSet<String>, world: &mut World) {
-    let PendingMove { from, to, services, slot } = &planned.route;
+/// `recoveries` has an entry for each service whose lost data is adopted.
+fn apply(planned: &DataMove, recoveries: &BTreeMap<String, Recovery>, world: &mut World) {
+    let PendingMove { to, services, .. } = &planned.route;
     world.moves = planned.committed();
     follow_pending(world);
     for (name, node) in &mut world.nodes {
@@ -364,14 +372,9 @@ fn apply(planned: &DataMove, still_lost: &BTreeSet<String>, world: &mut World) {
     }
     for record in world.deployments.values_mut().filter(|record| services.contains(&record.service))
     {
-        if from == to {
-            record.data.entry(to.clone()).or_default();
-            record.slots.extend(slot.map(|slot| (slot, to.clone())));
-            if !still_lost.contains(&record.service) {
-                record.lost_data.clear();
-            }
-        } else {
-            planned.unlist(record);
+        match recoveries.get(&record.service) {
+            Some(recovery) => recovery.apply(record, to),
+            None => planned.unlist(record),
         }
     }
 }

@@ -9,7 +9,7 @@ use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, seniority};
 use crate::model::{Container, Kind, Mount, New, Plan, ServicePlan, Source, Tasks};
-use crate::templates::swarm::{Task, names_task};
+use crate::templates::swarm::{Task, names_task, slot_sources};
 
 /// Adds the warnings and the data losses of a service that gets these `replicas`.
 pub(super) fn report(
@@ -192,11 +192,19 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
         format!("starts empty on {node}")
     };
     let verb = if lost.len() == 1 { "was" } else { "were" };
-    Some(format!(
+    let mut loss = format!(
         "{start}, because its data was on {}, which {verb} removed; unless that was only an \
          idle copy, restore the data from a backup",
         some_of(&lost)
-    ))
+    );
+    if slot_sources(of.service).next().is_some() {
+        loss += &format!(
+            ", and run `overlayd volume move {}.SLOT --to NODE --adopt` for each lost slot, with \
+             all of its volumes on that node",
+            of.service.full_name()
+        );
+    }
+    Some(loss)
 }
 
 /// The copies that stay in use after the removal of a node with data, which may have been older.

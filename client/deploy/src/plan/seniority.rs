@@ -102,6 +102,9 @@ pub(super) fn record<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> BTr
     let is_unchanged = of.nodes().all(|node| count(node) == of.recorded(node))
         && replicas.iter().all(|replica| replica.current.is_some() || of.is_down(replica.node));
     if is_unchanged || replicas.is_empty() || of.service.data_mounts().next().is_none() {
+        for key in slots::given_up_ranks(of, replicas) {
+            before.remove(&key);
+        }
         return before;
     }
     let mut replicas = replicas.to_vec();

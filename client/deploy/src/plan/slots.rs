@@ -45,6 +45,29 @@ pub(super) fn ranks(of: &Observed<'_>) -> BTreeMap<u32, u32> {
         .collect()
 }
 
+/// The slots that the replicas have, also on removed nodes. Their numbers may have gaps. The lowest
+/// numbers stand in for slots without a rank, and a service without replicas keeps all ranked ones.
+pub(super) fn in_use(of: &Observed<'_>) -> BTreeSet<u32> {
+    let ranks = ranks(of);
+    let mut ranked = Vec::from_iter(ranks.keys().copied());
+    ranked.sort_by_key(|slot| ranks[slot]);
+    let count = if of.replicas() == 0 { ranked.len() } else { of.replicas() };
+    let unranked = (1..=of.service.deploy.replicas).filter(|slot| !ranks.contains_key(slot));
+    ranked.into_iter().chain(unranked).take(count).collect()
+}
+
+/// The keys in `data_ranks` of the lost slots that a service with these `replicas` has scaled away.
+pub(super) fn given_up_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> Vec<String> {
+    let has_loss = of.deployment.is_some_and(|record| !record.lost_data.is_empty());
+    if !has_loss || replicas.is_empty() || replicas.len() < of.replicas() {
+        return Vec::new();
+    }
+    let mut kept = BTreeSet::from_iter(recorded(of).map(|(slot, _)| slot));
+    kept.extend(replicas.iter().filter_map(|replica| replica.slot));
+    let given_up = ranks(of).into_keys().filter(|slot| !kept.contains(slot));
+    given_up.map(|slot| format!("{RANK_PREFIX}{slot}")).collect()
+}
+
 /// The ranks to record for the slots of `replicas`, if slots have data of their own. A slot that
 /// starts empty ranks last, even if it had data on a node that was removed.
 pub(super) fn next_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMap<String, u32> {
@@ -89,13 +112,16 @@ pub(super) fn has_data_elsewhere(of: &Observed<'_>, slot: u32, node: &str) -> bo
     holders.any(|(_, holder)| may_have_data(of, slot, holder))
 }
 
+/// The node on which the record has the data of `slot`, unless that entry has lapsed.
+pub(super) fn recorded_node<'a>(of: &Observed<'a>, slot: u32) -> Option<&'a str> {
+    let entry = recorded(of).find(|(other, node)| *other == slot && may_have_data(of, slot, node));
+    entry.map(|(_, node)| node)
+}
+
 fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failure> {
-    let recorded =
-        recorded(of).find(|(other, node)| *other == slot && may_have_data(of, slot, node));
     let holders = of.containers.iter().filter(|container| container.slot == Some(slot));
     let holder = holders.min_by_key(|container| container.condition());
-    if let Some(node) = recorded.map(|(_, node)| node).or(holder.map(|holder| holder.node.as_str()))
-    {
+    if let Some(node) = recorded_node(of, slot).or(holder.map(|holder| holder.node.as_str())) {
         return Ok(Some(node));
     }
     let mut nodes = Vec::from_iter(of.nodes().filter(|node| has_volume(of, slot, node)));

@@ -45,7 +45,7 @@ pub(super) fn possible_slots(of: &Observed<'_>) -> BTreeSet<Option<u32>> {
         return [None].into();
     }
     let recorded = slots::recorded(of).map(|(slot, _)| slot);
-    (1..=of.service.deploy.replicas).chain(recorded).map(Some).collect()
+    (1..=of.service.deploy.replicas).chain(recorded).chain(slots::in_use(of)).map(Some).collect()
 }
 
 /// The name of the volume, or the absolute path, that a replica on `node` has for `mount`.

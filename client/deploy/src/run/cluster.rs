@@ -278,7 +278,7 @@ impl<'a> Cluster<'a> {
         waiting_for(|| "the agent".into(), Box::pin(attempts)).await
     }
 
-    fn full_name(&self, key: &str) -> String {
+    pub(super) fn full_name(&self, key: &str) -> String {
         format!("{}_{}", self.project, ServiceName::new(key))
     }
 }

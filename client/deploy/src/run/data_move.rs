@@ -8,6 +8,7 @@
 
 mod capacity;
 mod copier;
+mod partial_adoption;
 mod passes;
 
 use std::cell::{Cell, OnceCell};
@@ -18,6 +19,7 @@ use api::types::{DataMoves, Deployment, PendingMove};
 
 use self::copier::Copier;
 pub(super) use self::copier::stop_helpers;
+pub(super) use self::partial_adoption::stop_if_slots_are_lost;
 use super::context::Run;
 use super::fleet::Fleet;
 use super::quorum::check_move;

@@ -15,6 +15,7 @@ use super::checks::{
 };
 use super::cluster::Cluster;
 use super::copies::Copies;
+use super::data_move::stop_if_slots_are_lost;
 use super::definitions::compare_contracts;
 use super::fleet::Fleet;
 use super::image_volumes::{ImageVolumes, VolumeSurvey};
@@ -199,6 +200,10 @@ impl Prepared {
             Some((group, options)) => data_move::plan(&project, &mut world, group, options)?,
             None => None,
         };
+        // An old copy of a slot that is still lost can bar its node, so no plan may be possible.
+        if let Some(planned) = &data_move {
+            Box::pin(stop_if_slots_are_lost(cluster, &fleet, &world, planned, options)).await?;
+        }
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
         compare_contracts(cluster, &state.services, &input.request.services, &mut project).await?;

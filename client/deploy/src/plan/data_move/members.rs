@@ -20,6 +20,8 @@ pub(crate) struct MovingGroup {
     pub(crate) keys: Vec<String>,
     /// The slot that moves or is adopted, if the others on its node stay as they are.
     pub(crate) slot: Option<u32>,
+    /// The slot that the subject names, whether or not its node has others.
+    pub(super) named_slot: Option<u32>,
 }
 
 /// Finds the services that have the subject of a move, and those that must stay beside them.
@@ -52,7 +54,7 @@ pub(crate) fn group(
         ))
         .hint("choose a volume that `overlayd volume ls` shows as in use"));
     }
-    let slot = members.iter().find_map(|of| subject_slot(of, options));
+    let named_slot = members.iter().find_map(|of| subject_slot(of, options));
     let mut holders = BTreeSet::new();
     let mut active = BTreeSet::new();
     for of in &members {
@@ -62,7 +64,7 @@ pub(crate) fn group(
             if is_volume {
                 mounts_volume(of, subject, node, slots)
             } else {
-                slot.is_none() || slots.contains(&slot)
+                named_slot.is_none() || slots.contains(&named_slot)
             }
         });
         active.extend(nodes.iter().copied().filter(|node| of.recorded(node) > 0));
@@ -87,7 +89,7 @@ pub(crate) fn group(
         let mut recorded = members.iter().flat_map(|of| slots::recorded(of));
         recorded.any(|(other, holder)| other != *slot && holder == node)
     };
-    let mut slot = slot.filter(has_siblings);
+    let mut slot = named_slot.filter(has_siblings);
     if let Some(number) = slot.filter(|_| node != options.to)
         && let Some(reason) = members.iter().find_map(|of| tie(of, number, node, records_slot))
     {
@@ -102,6 +104,7 @@ pub(crate) fn group(
     }
     Ok(MovingGroup {
         slot,
+        named_slot,
         from: from.map(str::to_owned),
         keys: ordered.map(|of| of.key.to_owned()).collect(),
     })

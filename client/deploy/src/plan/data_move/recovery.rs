@@ -1,0 +1,86 @@
+//! Decides how much of a service's lost data an adoption restores.
+//!
+//! The record's `lost_data` makes the planner refuse every new replica. An adoption clears it only
+//! if no replica can start without its data.
+
+use std::collections::BTreeSet;
+
+use api::types::Deployment;
+
+use crate::model::{DataMove, Mount, Source};
+use crate::plan::observed::Observed;
+use crate::plan::slots;
+use crate::plan::stale_data::source;
+use crate::templates::swarm::{names_task, slot_sources};
+
+/// The effect of an adoption on one service whose data is lost.
+pub(super) struct Recovery {
+    /// The slots whose data is now on the new node.
+    adopted_slots: BTreeSet<u32>,
+    /// The slots with data of their own that still have no copy.
+    pub(super) lost_slots: BTreeSet<u32>,
+    /// Whether every replica has its data.
+    is_complete: bool,
+}
+
+impl Recovery {
+    /// `named_slot` is the slot that the subject of the command names.
+    pub(super) fn assess(of: &Observed<'_>, planned: &DataMove, named_slot: Option<u32>) -> Self {
+        if slot_sources(of.service).next().is_none() {
+            // A further replica may start on any node, and the copy is on one.
+            let is_single = of.service.deploy.global || of.replicas() <= 1;
+            return Self {
+                adopted_slots: planned.route.slot.into_iter().collect(),
+                lost_slots: BTreeSet::new(),
+                is_complete: is_single && has_common_volumes(of, planned),
+            };
+        }
+        let in_use = slots::in_use(of);
+        let only_slot = in_use.first().copied().filter(|_| in_use.len() == 1);
+        let named_slot = named_slot.or(only_slot);
+        let is_restored = |slot: &u32| {
+            has_common_volumes(of, planned)
+                && has_own_mounts(of, planned, *slot, named_slot == Some(*slot))
+        };
+        let lost = in_use.into_iter().filter(|slot| slots::recorded_node(of, *slot).is_none());
+        let (adopted_slots, lost_slots): (BTreeSet<u32>, BTreeSet<u32>) =
+            lost.partition(is_restored);
+        Self { adopted_slots, is_complete: lost_slots.is_empty(), lost_slots }
+    }
+
+    /// Whether some slots are restored, and others are still lost.
+    pub(super) fn is_partial(&self) -> bool {
+        !self.adopted_slots.is_empty() && !self.lost_slots.is_empty()
+    }
+
+    /// Changes the service's record for an adoption on `node`.
+    pub(super) fn apply(&self, record: &mut Deployment, node: &str) {
+        record.data.entry(node.to_owned()).or_default();
+        record.slots.extend(self.adopted_slots.iter().map(|slot| (*slot, node.to_owned())));
+        if self.is_complete {
+            record.lost_data.clear();
+        }
+    }
+}
+
+/// Whether every mount of which `slot` has its own is adopted. A host path counts only if the
+/// command names the slot, because a host may have an empty directory for each slot.
+fn has_own_mounts(of: &Observed<'_>, planned: &DataMove, slot: u32, is_named: bool) -> bool {
+    let is_own = |mount: &&Mount| slot_sources(of.service).any(|own| *own == mount.source);
+    of.service.data_mounts().filter(is_own).all(|mount| {
+        let is_volume = matches!(mount.source, Source::Volume(_));
+        (is_volume || is_named) && is_adopted(of, planned, mount, Some(slot))
+    })
+}
+
+/// Whether every writable volume that the replicas of a node share is adopted.
+fn has_common_volumes(of: &Observed<'_>, planned: &DataMove) -> bool {
+    let is_common = |mount: &&Mount| {
+        mount.writable && matches!(&mount.source, Source::Volume(name) if !names_task(name))
+    };
+    of.service.data_mounts().filter(is_common).all(|mount| is_adopted(of, planned, mount, None))
+}
+
+fn is_adopted(of: &Observed<'_>, planned: &DataMove, mount: &Mount, slot: Option<u32>) -> bool {
+    source(of, mount, &planned.route.to, slot).is_some_and(|name| planned.adopted.contains(&name))
+}

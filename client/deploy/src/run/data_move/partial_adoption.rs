@@ -1,0 +1,63 @@
+//! Records the adoption of a slot while other slots of its service are still lost.
+//!
+//! Such a command starts no container, and the record keeps its `lost_data`. The adoption of the
+//! last slot clears that, and starts all of them.
+
+use api::error::Failure;
+use api::text::some_of;
+
+use super::check;
+use crate::model::{DataMove, ReplicaName, World};
+use crate::run::cluster::Cluster;
+use crate::run::data_losses::is_named;
+use crate::run::fleet::Fleet;
+use crate::run::input::UpOptions;
+
+/// Records the adoption and fails, if it leaves slots lost that may not start empty. `world` is the
+/// result of `planned`.
+pub(in crate::run) async fn stop_if_slots_are_lost(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+    world: &World,
+    planned: &DataMove,
+    options: &UpOptions,
+) -> Result<(), Failure> {
+    let mut lost = Vec::new();
+    let mut flags = Vec::new();
+    for (key, slots) in &planned.lost_slots {
+        if !is_named(cluster.project, key, &options.start_empty) {
+            let service = cluster.full_name(key);
+            lost.extend(
+                slots.iter().map(|slot| ReplicaName::for_slot(&service, *slot).to_string()),
+            );
+            flags.push(format!("--start-empty {key}"));
+        }
+    }
+    let Some(next) = lost.first() else { return Ok(()) };
+    check(fleet, planned).await?;
+    for line in planned.describe() {
+        cluster.output.answer(&line);
+    }
+    let to = &planned.route.to;
+    let message = if options.dry_run {
+        format!("the copy on {to} would be adopted, but no replica would start yet")
+    } else {
+        record(cluster, world, planned).await?;
+        format!("the copy on {to} is adopted, but no replica was started yet")
+    };
+    Err(Failure::new(message)
+        .because_of(format!("the data of {} is still lost", some_of(&lost)))
+        .hint(format!(
+            "restore and adopt each lost slot, as with `overlayd volume move {next} --to NODE \
+             --adopt`, and the last adoption starts them all; to give up their data, add `{}`",
+            flags.join(" ")
+        )))
+}
+
+async fn record(cluster: &Cluster<'_>, world: &World, planned: &DataMove) -> Result<(), Failure> {
+    cluster.record_moves(&world.moves).await?;
+    for name in planned.records.keys() {
+        cluster.record(&world.deployments[name]).await?;
+    }
+    cluster.settle().await
+}
