@@ -7,6 +7,7 @@
 //! `cargo test -p deploy simulation::cases -- --nocapture` prints the numbers of fault points.
 
 mod access;
+mod adoptions;
 mod agent;
 mod applied;
 mod call;
