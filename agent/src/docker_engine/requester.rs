@@ -95,12 +95,19 @@ impl Requesters {
 }
 
 /// Whether the requester is certainly none of the containers that have all of `labels`, each given
-/// as `KEY=VALUE`. That is so if Docker has none, or if all of them respond.
+/// as `KEY=VALUE`. That is so if none of them is about to start, and all of them respond.
 pub(crate) async fn is_ruled_out(docker: &Docker, labels: Vec<String>) -> bool {
     let begun = Instant::now();
     let filters = Some([("label".to_owned(), labels)].into());
     let options = ListContainersOptions { all: true, filters, ..Default::default() };
     let Ok(containers) = docker.list_containers(Some(options)).await else { return false };
+    // A locked container shows only as a timeout, which would delay each deployment and recovery.
+    let is_about_to_start = |container: &ContainerSummary| {
+        matches!(container.state, Some(State::CREATED | State::RESTARTING))
+    };
+    if containers.iter().any(is_about_to_start) {
+        return false;
+    }
     let max_silence = max_silence(begun.elapsed());
     let mut probes = FuturesUnordered::new();
     for container in containers {

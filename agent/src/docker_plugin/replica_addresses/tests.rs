@@ -5,7 +5,8 @@ use tokio::net::{UnixListener, UnixStream};
 use super::*;
 
 /// Responds to one request as a Docker in which the service has the containers `ids`. The container
-/// `locked` is starting, and `broken` cannot be inspected. Without `ids`, each request fails.
+/// `locked` is starting, and `broken` cannot be inspected. The ID of any other is its state. Without
+/// `ids`, each request fails.
 async fn respond(stream: UnixStream, ids: Option<&[&str]>) {
     let mut stream = BufReader::new(stream);
     let mut request = String::new();
@@ -19,7 +20,10 @@ async fn respond(stream: UnixStream, ids: Option<&[&str]>) {
         Some(ids) if request.contains("/containers/json") => {
             // Without a filter, the locked container of the competitor is listed too.
             let others: &[&str] = if request.contains("shop") { &[] } else { &["locked"] };
-            let listed = ids.iter().chain(others).map(|id| json!({"Id": id}));
+            let listed = ids.iter().chain(others).map(|&id| {
+                let state = if ["locked", "broken"].contains(&id) { "exited" } else { id };
+                json!({"Id": id, "State": state})
+            });
             ("200 OK", json!(Vec::from_iter(listed)))
         }
         Some(_) if !request.contains("/containers/broken/") => ("200 OK", json!({})),
@@ -50,12 +54,14 @@ async fn passes(ids: Option<&'static [&'static str]>) -> bool {
 #[tokio::test]
 async fn reserved_address_is_refused_while_no_container_of_its_service_connects() {
     assert!(!passes(Some(&[])).await, "the replica was pruned");
-    assert!(!passes(Some(&["stopped", "running"])).await);
+    assert!(!passes(Some(&["exited", "running"])).await);
 }
 
 #[tokio::test]
 async fn reservation_never_keeps_its_replica_from_starting() {
     assert!(passes(Some(&["running", "locked"])).await);
+    assert!(passes(Some(&["running", "created"])).await, "a new replica needs no inspection");
+    assert!(passes(Some(&["restarting"])).await, "a crashed replica needs no inspection");
     assert!(passes(Some(&["broken"])).await, "a failure proves nothing");
     assert!(passes(None).await, "Docker cannot list its containers");
 }
