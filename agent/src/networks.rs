@@ -93,7 +93,7 @@ pub(crate) async fn create_locked(
     }
     routes::check(&state, request.routes.keys())?;
     let site = UnderlayMap::for_local_node(joined, &state).await;
-    let is_physical = check::is_physical(&request);
+    let is_physical = request.is_physical();
     // A physical network is expected to overlap the underlay.
     let refusals = if is_physical { Vec::new() } else { site.refusals(&request.subnets) };
     if let Some(refusal) = refusals.into_iter().next() {

@@ -28,7 +28,6 @@ use api::types::{
 use gossip::{Body as _, ClusterState, NetworkId, NodeId};
 use requests::allowed;
 use requests::names::find_one_service;
-use requests::networks::check::is_physical;
 use requests::plan;
 
 use crate::cluster::joined::Joined;
@@ -79,7 +78,7 @@ pub(crate) async fn apply(
         plan.deployment = deployment_record(joined, deployment)?;
     }
     // A physical network is expected to overlap the underlay.
-    let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
+    let overlays = plan.create_networks.iter().filter(|network| !network.is_physical());
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
     let underlay = UnderlayMap::for_local_node(joined, &state).await;
     if let Some(refusal) = Failure::several(underlay.refusals(&subnets)) {

@@ -6,8 +6,6 @@
 use api::types::NetworkRequest;
 use gossip::Network;
 
-use crate::networks::check::is_physical;
-
 /// The `ipv4_only_dns` setting that applying `wanted` gives a new or `existing` network.
 pub(crate) fn is_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
     let asks_for_ipv6 = wanted.ipv6 == Some(true)
@@ -18,6 +16,6 @@ pub(crate) fn is_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) 
         _ if asks_for_ipv6 => false,
         (None, Some(network)) => network.settings.ipv4_only_dns,
         // A network without an IPv6 subnet does not need the setting.
-        (None, None) => wanted.ipv6.is_none() && !is_physical(wanted),
+        (None, None) => wanted.ipv6.is_none() && !wanted.is_physical(),
     }
 }

@@ -8,8 +8,6 @@ use api::types::{ApplyRequest, PortRequest, Published, ServiceRequest};
 use gossip::service::PublishedPort;
 use gossip::{ClusterState, Network};
 
-use crate::networks::check::is_physical;
-
 /// The default host address of a service's ports. It comes from the network that Docker chooses as
 /// the gateway of the service's containers.
 pub(crate) fn of_service(
@@ -18,7 +16,7 @@ pub(crate) fn of_service(
     service: &ServiceRequest,
 ) -> Option<IpAddr> {
     let overlay = |name: &String| match request.networks.iter().find(|n| n.name == *name) {
-        Some(network) => (!is_physical(network))
+        Some(network) => (!network.is_physical())
             .then(|| (gateway_order(network.internal, &network.name), &network.labels)),
         None => state.find_network(name).filter(|n| !n.body.is_physical()).map(|network| {
             (gateway_order(network.body.internal, &network.settings.name), &network.settings.labels)

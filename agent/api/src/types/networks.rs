@@ -96,6 +96,11 @@ pub struct NetworkRequest {
 }
 
 impl NetworkRequest {
+    /// Whether it is for a physical network (bridge, macvlan or ipvlan).
+    pub fn is_physical(&self) -> bool {
+        self.driver.as_deref().is_some_and(|driver| driver != "overlay")
+    }
+
     /// Whether it turns discovery on or gives label prefixes.
     pub fn uses_discovery(&self) -> bool {
         self.discovery == Some(true) || self.discovery_labels.iter().any(|list| !list.is_empty())

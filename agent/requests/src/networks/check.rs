@@ -51,7 +51,7 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     check_plan(request)?;
     check_routes(request)?;
     if let Some(list) = &request.allow_to {
-        if is_physical(request) {
+        if request.is_physical() {
             return Err(lists::on_physical_network("allow_to", &request.name));
         }
         lists::allow_to(list)?;
@@ -103,11 +103,6 @@ pub fn parents(request: &NetworkRequest) -> Parents {
 /// The requested driver.
 pub fn driver(request: &NetworkRequest) -> &str {
     request.driver.as_deref().unwrap_or(NetworkBody::OVERLAY)
-}
-
-/// Whether the request is for a physical network (bridge, macvlan or ipvlan).
-pub fn is_physical(request: &NetworkRequest) -> bool {
-    driver(request) != NetworkBody::OVERLAY
 }
 
 /// The requested mode, or the driver's default.

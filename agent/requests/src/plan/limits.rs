@@ -164,7 +164,7 @@ impl Plan {
                 let subnets = || request.into_iter().flat_map(|request| &request.subnets);
                 let stated = subnets().find(|subnet| subnet.addr().is_ipv4());
                 // An overlay network gets the subnets that it does not state from the pools.
-                let overlay = request.filter(|request| !check::is_physical(request));
+                let overlay = request.filter(|request| !request.is_physical());
                 let pooled = overlay.filter(|request| request.ipv4 != Some(false));
                 let pooled = pooled.map(|_| state.pool().prefix);
                 Families {

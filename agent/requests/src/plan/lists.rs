@@ -7,7 +7,6 @@ use gossip::service::{ClientList, Service, ServiceSpec};
 
 use super::Planner;
 use crate::lists;
-use crate::networks::check::is_physical;
 
 impl Planner<'_> {
     /// Sets the service-wide lists of `spec`, and refuses lists that its networks cannot enforce.
@@ -32,7 +31,7 @@ impl Planner<'_> {
             .iter()
             .find(|network| network.name.eq_ignore_ascii_case(key))
         {
-            Some(network) => is_physical(network),
+            Some(network) => network.is_physical(),
             None => self.state.find_network(key).is_some_and(|network| network.body.is_physical()),
         };
         let physical: Vec<_> = request.networks.keys().filter(is_physical).collect();

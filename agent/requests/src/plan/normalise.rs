@@ -9,7 +9,6 @@ use gossip::service::{EndpointMode, HealthGate, Probe, Protocol, PublishMode, Se
 
 use super::notices::ServiceNotices;
 use crate::host_binding;
-use crate::networks::check::is_physical;
 
 /// The request as it is planned, with notices about changes that alter its behaviour.
 pub(super) fn request(
@@ -23,7 +22,7 @@ pub(super) fn request(
     for service in &mut request.services {
         let name = format!("{}_{}", asked.project, service.name);
         let is_on_physical =
-            |name: &String| asked.networks.iter().any(|n| n.name == *name && is_physical(n));
+            |name: &String| asked.networks.iter().any(|n| n.name == *name && n.is_physical());
         // Ports with a source list stay, so that the list is refused.
         if !service.ports.is_empty()
             && !service.has_sources()

@@ -18,7 +18,6 @@ use super::planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 use super::ports::Ports;
 use super::{Planner, facts, network};
 use crate::names::place;
-use crate::networks::check;
 use crate::service_keys::with_plain_keys;
 
 impl Planner<'_> {
@@ -63,7 +62,7 @@ impl Planner<'_> {
         }
         let is_physical = |network: &NetworkRef| match network {
             NetworkRef::Known(id) => self.state.networks[id].body.is_physical(),
-            NetworkRef::New(new) => created.iter().any(|n| n.name == *new && check::is_physical(n)),
+            NetworkRef::New(new) => created.iter().any(|n| n.name == *new && n.is_physical()),
         };
         if !spec.ports.is_empty() && networks.keys().all(is_physical) {
             self.notices.add(&name, super::normalise::UNPUBLISHED);

@@ -100,7 +100,7 @@ impl<'a> Access<'a> {
     /// Writes the default host address of this version's networks into those ports of `definition`
     /// that only this version has.
     pub(super) fn keep_binding(self, definition: &mut ServiceRequest, other: &ServiceRequest) {
-        let overlays = self.attached().filter(|network| !is_physical(network));
+        let overlays = self.attached().filter(|network| !network.is_physical());
         let gateway = overlays.min_by_key(|network| gateway_order(network.internal, &network.name));
         let binding = gateway.and_then(|network| host_binding(&network.labels));
         for port in definition.ports.iter_mut().filter(|port| !other.ports.contains(port)) {
@@ -134,7 +134,7 @@ impl<'a> Access<'a> {
     }
 
     fn accepts_allow_to(self) -> bool {
-        !self.attached().any(is_physical)
+        !self.attached().any(NetworkRequest::is_physical)
     }
 
     fn accepts_allow_from(self) -> bool {
@@ -161,10 +161,6 @@ pub(in crate::run) fn clients_of(version: &ServiceRequest, other: &ServiceReques
         (Some(own), Some(other)) => Some(own.with_ports_of(&other).texts()),
         _ => version.allow_from.clone(),
     }
-}
-
-pub(super) fn is_physical(network: &NetworkRequest) -> bool {
-    network.parent.is_some() || !network.parents.is_empty()
 }
 
 fn is_empty(list: &List) -> bool {

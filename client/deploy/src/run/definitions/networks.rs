@@ -81,7 +81,9 @@ impl NetworkChanges {
         let mut changes = Self::default();
         for network in existing.iter().filter(|network| network.state() != NetworkState::Conflicted)
         {
-            let settings = with_settings_of(network, &NetworkRequest::default());
+            let driver = Some(network.driver.clone());
+            let fixed = NetworkRequest { driver, ..NetworkRequest::default() };
+            let settings = with_settings_of(network, &fixed);
             changes.before.insert(network.name.to_lowercase(), settings);
         }
         changes.after.clone_from(&changes.before);

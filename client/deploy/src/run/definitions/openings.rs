@@ -13,7 +13,6 @@ use types::spec::Party;
 
 use self::remedy::Remedy;
 use super::Definitions;
-use super::access::is_physical;
 use super::networks::{NetworkChanges, Networks};
 use crate::model::{Container, Plan, Project, Service, World, network_names};
 
@@ -125,7 +124,7 @@ impl<'a> Move<'a> {
         }
         let stays_closed = |network: &NetworkRequest| {
             network.isolated
-                || self.new.allow_from.is_some() && !is_physical(network)
+                || self.new.allow_from.is_some() && !network.is_physical()
                 || !self.kept_on(&[network], Kind::Clients).is_empty()
         };
         let mut openings = Vec::new();
@@ -173,7 +172,8 @@ impl<'a> Move<'a> {
         policies: Vec<&'a Policy>,
     ) -> Option<Opening<'a>> {
         // One physical network rules out an outbound list, so the remedy must name that one.
-        let is_preferred = |own: &&NetworkRequest| is_physical(own) == (kind == Kind::Destinations);
+        let is_preferred =
+            |own: &&NetworkRequest| own.is_physical() == (kind == Kind::Destinations);
         let network = self.attached(self.new).into_iter().max_by_key(is_preferred)?;
         let is_lost = !settings.is_empty() || !policies.is_empty();
         is_lost.then_some(Opening { kind, network, settings, policies })

@@ -6,7 +6,7 @@ use api::text::comma_separated;
 use api::types::Policy;
 use serde_json::Value;
 
-use super::{Kind, Move, Opening, is_physical, target};
+use super::{Kind, Move, Opening, target};
 use crate::output::quote;
 
 /// The hint of a refusal. The files get keys where they can, and otherwise the networks get policies.
@@ -41,7 +41,7 @@ impl<'a> Remedy<'a> {
 
     pub(super) fn add(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
         let name = &opening.network.name;
-        if is_physical(opening.network) {
+        if opening.network.is_physical() {
             self.caveats.insert(format!(
                 "leave out {name}, because a physical network has no restrictions"
             ));
