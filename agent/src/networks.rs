@@ -234,8 +234,11 @@ pub(crate) fn check_update(
     let refusal =
         |why: &str| Failure::conflict(ErrorCode::NetworkDiffers, format!("network {name} {why}"));
     match (network.is_encrypted(), request.encrypted) {
-        (true, Some(false)) => Err(refusal("is encrypted, which cannot be undone")
-            .hint(requests::advice::Advice::for_network(state, network).replace_network(name))),
+        (true, Some(false)) => {
+            let steps = requests::advice::Advice::for_network(state, network).replace_network(name);
+            Err(refusal("is encrypted, which cannot be undone")
+                .hint(format!("to send the traffic unencrypted on a new network, {steps}")))
+        }
         (false, Some(true)) if network.body.is_physical() => {
             Err(refusal("cannot be encrypted, because its frames are not tunnelled")
                 .hint("use an overlay network"))

@@ -156,7 +156,7 @@ catalogue! {
         "Check that the container is still running, and read the cause in the message.";
     NetworkDiffers = "network_differs", Caller,
         "The network exists with other values for settings that cannot change",
-        "Add a network with another name and subnet, move the services to it, and then remove the old one.";
+        "Make the file match the network. Or add a network with another name and subnet, move the services to it, and then remove the old one.";
     NetworkInUse = "network_in_use", Caller,
         "The network still has endpoints, services or Docker containers",
         "Remove those that the message names, then remove the network.";

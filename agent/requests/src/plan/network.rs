@@ -81,7 +81,6 @@ impl Planner<'_> {
     }
 
     fn create_network(&mut self, mut wanted: NetworkRequest) {
-        let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
         for subnet in &wanted.subnets {
             if let Err(refusal) = networks::check_free_in(*subnet, self.state) {
                 self.problem(refusal.within(format!("network {}", wanted.name)));
@@ -132,11 +131,11 @@ impl Planner<'_> {
         if !differences.is_empty() {
             let advice = Advice::new(self.state, self.project);
             // A physical network has its LAN's subnet, which no second network can have.
-            let mut hint = if network.body.is_physical() {
+            let mut hint = if network.body.is_physical() && keeps_subnet(network, &wanted) {
                 let remove = advice.remove_command();
                 format!(
-                    "restore the settings; or take the whole project down with `{remove}`, and then \
-                     repeat this command"
+                    "make the file match the network; or take the whole project down with \
+                     `{remove}`, and then repeat this command"
                 )
             } else {
                 advice.replace_network(name)
@@ -327,4 +326,17 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
         _ => {}
     }
     differences
+}
+
+/// Whether a wanted subnet overlaps one that the network has.
+fn keeps_subnet(network: &Network, wanted: &NetworkRequest) -> bool {
+    let existing = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];
+    existing
+        .iter()
+        .flatten()
+        .any(|subnet| wanted.subnets.iter().any(|given| overlaps(subnet, given)))
+}
+
+fn overlaps(first: &IpNet, second: &IpNet) -> bool {
+    first.contains(second) || second.contains(first)
 }

@@ -7,6 +7,7 @@ mod dns_family;
 mod isolation;
 mod lists;
 mod names;
+mod physical;
 mod ports;
 mod projects;
 mod retention;

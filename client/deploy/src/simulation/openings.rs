@@ -138,3 +138,12 @@ fn a_rollback_to_an_open_network_names_the_commands_that_close_it() {
         succeeds(&state, rollback, &first).await;
     });
 }
+
+#[test]
+fn the_remedy_says_that_it_widens_a_policy_for_one_replica() {
+    with_paused_clock(async {
+        let state = deployed(on(&["a"]), vec![allow("proxy", "shop-web-1")]).await;
+        let caveat = "this restricts all replicas of web";
+        fails(&state, Command::Up, &File::new(on(&["b"])), &[caveat]).await;
+    });
+}

@@ -52,7 +52,7 @@ impl<'a> Remedy<'a> {
         let is_editable = own.is_some() || opening.kind != Kind::Clients;
         if opening.policies.iter().any(|policy| !moved.is_whole_target(policy, moved.old)) {
             self.caveats.insert(format!(
-                "restrict all replicas of {}, although a policy may name only some of them",
+                "this restricts all replicas of {}, although a policy may name only some of them",
                 moved.service.key
             ));
         }
