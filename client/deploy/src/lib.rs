@@ -44,6 +44,7 @@ pub use provision::upgrade::{UpgradeOptions, upgrade_nodes};
 pub use release::objects::{ObjectKind, StoredObject};
 pub use release::{Operation, Replay};
 pub use run::backup::{BackupScope, backup_with_files};
+pub use run::definitions::check_openings;
 pub use run::down::down;
 pub use run::exec::{ExecOptions, exec};
 pub use run::fleet::is_down;

@@ -9,6 +9,8 @@ use api::types::ServiceRequest;
 pub(crate) enum ContractChange {
     #[default]
     None,
+    /// The contract is live, but an interrupted rolling update has left replicas on other networks.
+    Resumed,
     /// Only the networks change, and both versions can serve on those that they share.
     SharedNetworks,
     /// As [`Self::SharedNetworks`], but another service moves too and is not on a shared network.

@@ -102,8 +102,12 @@ fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
 fn switches_several(of: &Observed<'_>) -> bool {
     let wanted = of.service.settings().label(CONTRACT_LABEL);
     let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
+    let rolls = matches!(
+        of.service.contract_change,
+        ContractChange::SharedNetworks | ContractChange::Resumed
+    );
     (of.service.deploy.global || of.replicas() > 1)
-        && of.service.contract_change != ContractChange::SharedNetworks
+        && !rolls
         && of.containers.iter().chain(&of.standbys).any(differs)
 }
 

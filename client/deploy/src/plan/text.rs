@@ -86,7 +86,9 @@ fn switch(plan: &ServicePlan) -> Vec<String> {
         return Vec::new();
     }
     let (reason, remedy) = match &plan.contract_change {
-        ContractChange::None | ContractChange::SharedNetworks => return Vec::new(),
+        ContractChange::None | ContractChange::Resumed | ContractChange::SharedNetworks => {
+            return Vec::new();
+        }
         ContractChange::JointMove => {
             ("it leaves a network together with other services".into(), None)
         }

@@ -14,6 +14,7 @@
 //! | lists | The restrictions `allow_to`, `allow_from` and `sources` |
 
 mod access;
+mod comparison;
 mod contracts;
 mod holds;
 mod moves;
@@ -38,9 +39,11 @@ use tokio::sync::Mutex;
 use types::spec::AllowList;
 
 pub(super) use self::access::clients_of;
-pub(super) use self::contracts::compare_contracts;
+pub(super) use self::comparison::Comparison;
 pub(super) use self::holds::is_held;
 use self::moves::InterruptedMoves;
+pub(super) use self::openings::Targets;
+pub use self::openings::check_openings;
 pub(super) use self::switchover::Names;
 use self::switchover::Switchover;
 use super::cluster::{Cluster, STILL_IN_USE};

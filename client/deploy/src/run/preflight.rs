@@ -3,7 +3,7 @@
 use api::error::Failure;
 
 use super::cluster::Cluster;
-use super::definitions::Definitions;
+use super::definitions::{Definitions, Targets};
 use super::input::Input;
 use super::prepared::Prepared;
 use super::{data_losses, data_move, limits, quorum};
@@ -28,10 +28,11 @@ pub(super) async fn check(
             limits::check_tasks(&prepared.project.services[&planned.key], planned)?;
             definitions.check_interim_sizes(planned).await?;
         }
-        if !scope.lifts_restrictions {
-            let files = input.replay.is_none().then_some(&input.stack);
-            Box::pin(definitions.check_openings(project, world, plan, files)).await?;
-        }
+    }
+    if let Some(comparison) = prepared.comparison.as_ref().filter(|_| !scope.lifts_restrictions) {
+        let files = input.replay.is_none().then_some(&input.stack);
+        let targets = Targets::for_plan(project, world, plan);
+        Box::pin(comparison.check_openings(cluster, &targets, files)).await?;
     }
     if input.replay.is_some() {
         check_credentials(&input.stack, &input.request, scope, saved)?;

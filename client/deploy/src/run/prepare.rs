@@ -16,7 +16,7 @@ use super::checks::{
 use super::cluster::Cluster;
 use super::copies::Copies;
 use super::data_move::stop_if_slots_are_lost;
-use super::definitions::compare_contracts;
+use super::definitions::Comparison;
 use super::fleet::Fleet;
 use super::image_volumes::{ImageVolumes, VolumeSurvey};
 use super::images::{Images, ReleaseImages, unresolved};
@@ -206,7 +206,15 @@ impl Prepared {
         }
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
-        compare_contracts(cluster, &state.services, &input.request.services, &mut project).await?;
+        let comparison = if local_only {
+            None
+        } else {
+            let read = Comparison::read(cluster, &state.services, &input.request, &project.defined);
+            Some(Box::pin(read).await?)
+        };
+        if let Some(comparison) = &comparison {
+            comparison.classify_contracts(&mut project);
+        }
         let mut plan = plan::plan(&project, &world, &scope)?;
         while Box::pin(images.mark_unsupported(&fleet, &project, &plan, &mut world, cluster.output))
             .await
@@ -291,6 +299,7 @@ impl Prepared {
             saves: !local_only && (options.save || !record.releases.is_empty()),
             existing: service_names(&state).iter().map(|name| ServiceName::new(name)).collect(),
             saved: state.services,
+            comparison,
             history: state.history.unwrap_or_default(),
             images,
             proxied,

@@ -8,6 +8,7 @@ use api::types::{Project as ProjectRecord, ReleaseId, Run, RunHistory, ServiceRe
 use serde_json::Value;
 
 use super::copies::Copies;
+use super::definitions::Comparison;
 use super::fleet::Fleet;
 use super::image_volumes::ImageVolumes;
 use super::images::Images;
@@ -34,6 +35,8 @@ pub(super) struct Prepared {
     pub(super) may_have_helpers: bool,
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
+    /// How they differ from those of the files. A rollout changes no definition, and has none.
+    pub(super) comparison: Option<Comparison>,
     /// The services before the run.
     pub(super) existing: BTreeSet<ServiceName>,
     pub(super) images: Images,
@@ -79,6 +82,7 @@ impl Prepared {
             record,
             config,
             history: RunHistory::default(),
+            comparison: None,
             data_move: None,
             may_have_helpers: false,
             existing: BTreeSet::new(),

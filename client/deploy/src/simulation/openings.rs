@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::execution::{fails, succeeds};
 use super::outcome::Command;
 use super::project::File;
-use super::stacks::{on_networks, web, with};
+use super::quorum::killed_after;
+use super::stacks::{on_networks, service, web, with};
 use super::state::State;
 use super::with_paused_clock;
 
@@ -145,5 +146,64 @@ fn the_remedy_says_that_it_widens_a_policy_for_one_replica() {
         let state = deployed(on(&["a"]), vec![allow("proxy", "shop-web-1")]).await;
         let caveat = "this restricts all replicas of web";
         fails(&state, Command::Up, &File::new(on(&["b"])), &[caveat]).await;
+    });
+}
+
+/// The file with `site` in place of `web`.
+fn renamed(mut file: Value) -> Value {
+    file["services"] = json!({"site": file["services"]["web"].take()});
+    file
+}
+
+#[test]
+fn a_renamed_service_moves_only_with_its_restrictions() {
+    let outbound = policy("web", "outside", json!({"allow_to": ["192.0.2.1"]}));
+    with_paused_clock(async {
+        let moved = File::new(renamed(on(&["b"])));
+        let state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        let cause = "site (in place of web) is isolated on shop_a";
+        assert_refused(&state, Command::Up, &moved, &[cause]).await;
+        succeeds(&state, Command::Up, &File::new(renamed(isolating(on(&["b"]), "b")))).await;
+
+        let state = deployed(on(&["a"]), vec![allow("proxy", "web"), outbound]).await;
+        let phrases = [cause, r#"allow_from: ["proxy:80/tcp"]"#, r#"allow_to: ["192.0.2.1"]"#];
+        fails(&state, Command::Up, &moved, &phrases).await;
+    });
+}
+
+#[test]
+fn a_service_with_an_open_network_may_join_another_while_it_keeps_its_isolated_one() {
+    let file = |networks: &[&str]| isolating(on(networks), "a");
+    with_paused_clock(async {
+        let state = deployed(file(&["a", "b"]), Vec::new()).await;
+        succeeds(&state, Command::Up, &File::new(file(&["a", "b", "c"]))).await;
+        let phrases = ["open to every client on shop_c"];
+        fails(&state, Command::Up, &File::new(on(&["b", "c"])), &phrases).await;
+    });
+}
+
+#[test]
+fn an_open_network_may_not_connect_a_client_that_isolation_has_kept_out() {
+    let file = |networks: &[&str], of_client: Value| {
+        let mut file = isolating(on(networks), "a");
+        let lists = json!({"allow_from": []});
+        file["services"]["client"] =
+            service("one", json!({"networks": of_client, "x-overlayd": lists}));
+        file
+    };
+    with_paused_clock(async {
+        let state = deployed(file(&["a", "b"], json!({"a": null})), Vec::new()).await;
+        let joined = File::new(file(&["a", "b", "c"], json!({"a": null, "c": null})));
+        fails(&state, Command::Up, &joined, &["web is isolated on shop_a"]).await;
+    });
+}
+
+#[test]
+fn the_old_file_deploys_after_a_killed_removal_of_an_open_network() {
+    let file = |networks: &[&str]| isolating(on(networks), "a");
+    with_paused_clock(async {
+        let state = deployed(file(&["a", "b"]), Vec::new()).await;
+        let killed = killed_after(&state, &File::new(file(&["a"])), 1).await;
+        succeeds(&killed, Command::Save, &File::new(file(&["a", "b"]))).await;
     });
 }

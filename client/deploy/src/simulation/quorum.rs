@@ -70,7 +70,7 @@ fn pages(state: &State) -> Vec<&str> {
 }
 
 /// The state after an update to `file` is killed, once it has started `count` replicas.
-async fn killed_after(state: &State, file: &Rc<File>, count: usize) -> State {
+pub(super) async fn killed_after(state: &State, file: &Rc<File>, count: usize) -> State {
     let steps = succeeds(state, Command::Save, file).await.steps;
     let mut starts = steps.iter().enumerate().filter(|(_, (name, _))| name.contains(": Start "));
     let (step, _) = starts.nth(count - 1).expect("a start");

@@ -7,7 +7,7 @@ use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
-use super::quorum::{add_host, deployed, members, watched};
+use super::quorum::{add_host, deployed, killed_after, members, watched};
 use super::stacks::*;
 use super::state::{State, active_network};
 use super::with_paused_clock;
@@ -136,5 +136,19 @@ fn the_plan_says_when_all_replicas_stop_together() {
             assert!(output.contains(&line), "{output}");
             assert_eq!(output.contains("on both the old and the new networks"), has_remedy);
         }
+    });
+}
+
+#[test]
+fn the_rerun_of_a_killed_removal_keeps_swarms_default_order() {
+    let file = |networks: &[&str]| {
+        File::new(swarm(on_networks(with(web("one"), "deploy", replicas(3)), networks)))
+    };
+    with_paused_clock(async {
+        let state = deployed(&file(&["a", "b"])).await;
+        let next = file(&["b"]);
+        let killed = killed_after(&state, &next, 1).await;
+        let output = succeeds(&killed, Command::Save, &next).await.output;
+        assert!(output.contains("stops first, because that is Swarm's default"), "{output}");
     });
 }

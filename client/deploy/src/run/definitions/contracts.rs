@@ -2,36 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use api::error::Failure;
 use api::types::ServiceRequest;
 
-use super::{ByName, by_name, without_leftovers};
+use super::{ByName, Comparison};
 use crate::model::{ContractChange, Project, network_names};
 use crate::project::contract;
-use crate::run::cluster::Cluster;
 
-/// Sets the [`ContractChange`] of each service.
-pub(in crate::run) async fn compare_contracts(
-    cluster: &Cluster<'_>,
-    live: &[ServiceRequest],
-    wanted: &[ServiceRequest],
-    project: &mut Project,
-) -> Result<(), Failure> {
-    let saved = without_leftovers(live);
-    let wanted = by_name(wanted);
-    let changes_networks = saved.iter().any(|(name, old)| {
-        wanted.get(name).is_some_and(|new| network_names(old) != network_names(new))
-    });
-    let mut physical = BTreeSet::new();
-    if changes_networks {
-        let networks = cluster.retry(|| cluster.agent.networks()).await?;
-        let networks = networks.iter().filter(|network| network.driver != "overlay");
-        physical.extend(networks.map(|network| network.name.to_lowercase()));
+impl Comparison {
+    /// Sets the [`ContractChange`] of each service.
+    pub(in crate::run) fn classify_contracts(&self, project: &mut Project) {
+        let Self { saved, wanted, interrupted, networks, .. } = self;
+        let physical = networks.after.iter().filter(|(_, network)| network.is_physical());
+        let physical = BTreeSet::from_iter(physical.map(|(name, _)| name.clone()));
+        for (key, service) in &mut project.services {
+            let is_resumed =
+                interrupted.was_rolling(key, saved) && !interrupted.serves_on_standby(key, saved);
+            service.contract_change = match compare(key, saved, wanted, &physical) {
+                ContractChange::None if is_resumed => ContractChange::Resumed,
+                change => change,
+            };
+        }
     }
-    for (key, service) in &mut project.services {
-        service.contract_change = compare(key, &saved, &wanted, &physical);
-    }
-    Ok(())
 }
 
 fn compare(
@@ -84,6 +75,7 @@ mod tests {
     use api::types::PortRequest;
 
     use super::*;
+    use crate::run::definitions::by_name;
 
     fn service(name: &str, networks: &str) -> ServiceRequest {
         let networks = networks.split(' ').map(|name| (name.to_owned(), Default::default()));

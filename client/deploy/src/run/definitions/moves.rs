@@ -56,22 +56,32 @@ impl InterruptedMoves {
     pub(super) fn standby_side(&self, name: &str) -> Option<&ServiceRequest> {
         self.standby_sides.get(name)
     }
+
+    /// Whether another of the `saved` services reaches this one only on a standby network.
+    pub(super) fn serves_on_standby(&self, key: &str, saved: &ByName) -> bool {
+        let Some(standby) = self.standby_side(key) else { return false };
+        saved
+            .values()
+            .any(|other| share_a_network(other, standby) && !share_a_network(other, &saved[key]))
+    }
+
+    /// Whether the service's containers of other networks still get traffic.
+    pub(super) fn was_rolling(&self, key: &str, saved: &ByName) -> bool {
+        self.overlapping.contains(&ServiceName::new(key))
+            && saved.get(key).and_then(switch_rule).is_none()
+    }
 }
 
 impl Definitions<'_> {
     /// Whether an interrupted move has left another service that reaches this one only on a standby
     /// network. The containers there stay until all services have moved, and outlast a rollback.
     pub(in crate::run) fn serves_on_standby(&self, key: &str) -> bool {
-        let Some(standby) = self.moves.standby_side(key) else { return false };
-        self.saved.values().any(|other| {
-            share_a_network(other, standby) && !share_a_network(other, &self.saved[key])
-        })
+        self.moves.serves_on_standby(key, &self.saved)
     }
 
     /// Whether an interrupted run has left containers of other networks that still get traffic.
     pub(in crate::run) fn was_rolling(&self, key: &str) -> bool {
-        self.moves.overlapping.contains(&ServiceName::new(key))
-            && self.saved.get(key).and_then(switch_rule).is_none()
+        self.moves.was_rolling(key, &self.saved)
     }
 
     /// Lets the next definition of a service drop the standby networks of an interrupted move.

@@ -5,16 +5,21 @@
 //! which the files lift in place does not count.
 
 mod remedy;
+mod targets;
 
+use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{NetworkRequest, Policy, PortRequest, Published, ServiceRequest};
+use api::types::{ApplyRequest, NetworkRequest, Policy, PortRequest, Published, ServiceRequest};
 use types::spec::Party;
 
 use self::remedy::Remedy;
-use super::Definitions;
-use super::networks::{NetworkChanges, Networks};
-use crate::model::{Container, Plan, Project, Service, World, network_names};
+use self::targets::Labels;
+pub(in crate::run) use self::targets::Targets;
+use super::Comparison;
+use crate::model::network_names;
+use crate::output::Output;
+use crate::run::cluster::Cluster;
 
 /// The three kinds of restriction.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,54 +57,71 @@ struct Opening<'a> {
 
 /// A service whose networks change.
 struct Move<'a> {
-    service: &'a Service,
-    containers: Vec<&'a Container>,
+    project: &'a str,
+    key: &'a str,
+    /// The labels of its new containers.
+    labels: &'a Labels,
     old: &'a ServiceRequest,
     new: &'a ServiceRequest,
-    networks: &'a Networks,
+    comparison: &'a Comparison,
+    targets: &'a Targets,
     /// The policies that commands have created.
     policies: &'a [Policy],
 }
 
-impl Definitions<'_> {
+/// Makes a deployment's check of a change of networks for `overlayd apply`.
+///
+/// # Errors
+/// A service of `request` would be less restricted on its new networks, or the agent fails.
+pub async fn check_openings(
+    client: &Client,
+    stack: &compose::Stack,
+    request: &ApplyRequest,
+) -> Result<(), Failure> {
+    let cluster = Cluster::new(client, &stack.project, Output(&|_, _| ()));
+    let live = client.project(&stack.project).await?.services;
+    let comparison = Comparison::read(&cluster, &live, request, &stack.startup.defined).await?;
+    if comparison.moves.is_empty() {
+        return Ok(());
+    }
+    let targets = Targets::for_stack(stack, client.endpoints(false).await?);
+    comparison.check_openings(&cluster, &targets, Some(stack)).await
+}
+
+impl Comparison {
     /// Fails if a planned service would be less restricted on its new networks. `files` is `None` for
     /// a saved release, which the user cannot edit.
     pub(in crate::run) async fn check_openings(
         &self,
-        project: &Project,
-        world: &World,
-        plan: &Plan,
+        cluster: &Cluster<'_>,
+        targets: &Targets,
         files: Option<&compose::Stack>,
     ) -> Result<(), Failure> {
-        let planned = plan.waves.iter().flatten();
-        let mut moving =
-            Vec::from_iter(planned.filter_map(|plan| Some((&plan.key, self.transition(plan)?))));
-        moving.retain(|(_, versions)| network_names(versions.old) != network_names(versions.new));
-        if moving.is_empty() {
+        if self.moves.is_empty() {
             return Ok(());
         }
-        let changes = NetworkChanges::read(self.cluster, self.request).await?;
-        let mut policies = self.cluster.retry(|| self.cluster.agent.policies()).await?;
+        let mut policies = cluster.retry(|| cluster.agent.policies()).await?;
         policies.retain(|policy| policy.set_by.is_none() && policy.retained_from.is_none());
 
         let mut failure =
             Failure::new("the change of networks would lift restrictions, so nothing was changed");
-        let mut remedy = Remedy::new(files, &changes.created);
-        for (key, versions) in moving {
-            let containers = world.all_containers();
-            let moved = Move {
-                service: &project.services[key],
-                containers: containers
-                    .filter(|own| own.service.eq_ignore_ascii_case(key))
-                    .collect(),
-                old: versions.old,
-                new: versions.new,
-                networks: &changes.after,
-                policies: &policies,
-            };
-            for opening in moved.openings() {
-                failure = failure.because_of(opening.describe(key));
-                remedy.add(&moved, &opening);
+        let mut remedy = Remedy::new(files, &self.networks.created);
+        for (key, labels) in &targets.planned {
+            for (old, new) in self.moves.iter().filter(|(_, new)| key.eq_ignore_ascii_case(new)) {
+                let moved = Move {
+                    project: cluster.project,
+                    key,
+                    labels,
+                    old: &self.saved[old],
+                    new: &self.wanted[new],
+                    comparison: self,
+                    targets,
+                    policies: &policies,
+                };
+                for opening in moved.openings() {
+                    failure = failure.because_of(opening.describe(&moved.subject()));
+                    remedy.add(&moved, &opening);
+                }
             }
         }
         if failure.causes.is_empty() { Ok(()) } else { Err(failure.hint(remedy.text())) }
@@ -107,6 +129,19 @@ impl Definitions<'_> {
 }
 
 impl<'a> Move<'a> {
+    fn is_renamed(&self) -> bool {
+        !self.old.name.eq_ignore_ascii_case(&self.new.name)
+    }
+
+    /// The service, as a refusal names it.
+    fn subject(&self) -> String {
+        if self.is_renamed() {
+            format!("{} (in place of {})", self.key, self.old.name)
+        } else {
+            self.key.to_owned()
+        }
+    }
+
     fn openings(&self) -> Vec<Opening<'a>> {
         let mut openings = self.lost_isolations();
         openings.extend(self.lost_destinations());
@@ -114,7 +149,8 @@ impl<'a> Move<'a> {
         openings
     }
 
-    /// Isolation applies per network, so each network that the service joins needs its own.
+    /// Isolation applies per network, so each network that the service joins needs its own. A service
+    /// that keeps its closed networks and has an open one may join further open ones.
     fn lost_isolations(&self) -> Vec<Opening<'a>> {
         let old = self.attached(self.old);
         let settings = Vec::from_iter(old.iter().copied().filter(|network| network.isolated));
@@ -127,15 +163,49 @@ impl<'a> Move<'a> {
                 || self.new.allow_from.is_some() && !network.is_physical()
                 || !self.kept_on(&[network], Kind::Clients).is_empty()
         };
+        let (closed, open): (Vec<&NetworkRequest>, Vec<&NetworkRequest>) =
+            old.iter().copied().partition(|network| {
+                network.isolated || !self.policies_on(&[*network], Kind::Clients).is_empty()
+            });
+        let leaves_closed = self.left().iter().any(|network| closed.contains(network));
         let mut openings = Vec::new();
         for network in self.attached(self.new) {
-            let is_joined = old.iter().all(|known| known.name != network.name);
-            if is_joined && !stays_closed(network) {
+            let needs_isolation = if old.contains(&network) {
+                self.is_renamed() && closed.contains(&network)
+            } else if leaves_closed {
+                true
+            } else {
+                let gains_clients = open.is_empty() || self.admits_peer(network, &closed, &open);
+                gains_clients && !self.is_still_on(network)
+            };
+            if needs_isolation && !stays_closed(network) {
                 let (settings, policies) = (settings.clone(), policies.clone());
                 openings.push(Opening { kind: Kind::Clients, network, settings, policies });
             }
         }
         openings
+    }
+
+    /// Whether `network` connects a service of the project that so far reaches this one only on
+    /// `closed` networks.
+    fn admits_peer(
+        &self,
+        network: &NetworkRequest,
+        closed: &[&NetworkRequest],
+        open: &[&NetworkRequest],
+    ) -> bool {
+        let Comparison { saved, wanted, .. } = self.comparison;
+        saved.values().any(|peer| {
+            is_on_any(peer, closed)
+                && !is_on_any(peer, open)
+                && wanted.get(&peer.name).is_some_and(|next| is_on_any(next, &[network]))
+        })
+    }
+
+    /// Whether an interrupted run has left the service on a network that is no longer active.
+    fn is_still_on(&self, network: &NetworkRequest) -> bool {
+        let standby = self.comparison.interrupted.standby_side(&self.old.name);
+        standby.is_some_and(|side| is_on_any(side, &[network]))
     }
 
     /// An outbound list on any network restricts the whole container.
@@ -180,14 +250,15 @@ impl<'a> Move<'a> {
     }
 
     fn attached(&self, version: &ServiceRequest) -> Vec<&'a NetworkRequest> {
-        network_names(version).iter().filter_map(|name| self.networks.get(name)).collect()
+        let networks = &self.comparison.networks.after;
+        network_names(version).iter().filter_map(|name| networks.get(name)).collect()
     }
 
-    /// The networks that only the old version has. The policies of the others stay in force.
+    /// The old networks whose policies may no longer apply: those that the new version lacks, or all
+    /// after a rename.
     fn left(&self) -> Vec<&'a NetworkRequest> {
-        let kept = network_names(self.new);
         let mut old = self.attached(self.old);
-        old.retain(|network| !kept.contains(&network.name.to_lowercase()));
+        old.retain(|network| self.is_renamed() || !is_on_any(self.new, &[*network]));
         old
     }
 
@@ -219,10 +290,11 @@ impl<'a> Move<'a> {
                 let attachments = attachments
                     .filter(|(network, _)| network.eq_ignore_ascii_case(&policy.network));
                 let aliases = attachments.flat_map(|(_, attachment)| &attachment.aliases);
-                let mut names = aliases.chain([&self.new.name]).chain(&self.service.record);
+                let full_name = format!("{}_{}", self.project, version.name);
+                let mut names = aliases.chain([&version.name, &full_name]);
                 names.any(|own| own.eq_ignore_ascii_case(&name))
             }
-            Ok(Party::Labelled(key, value)) => self.service.settings().label(&key) == Some(&value),
+            Ok(Party::Labelled(key, value)) => self.labels.get(&key) == Some(&value),
             Err(_) => false,
         }
     }
@@ -230,22 +302,15 @@ impl<'a> Move<'a> {
     /// Whether a policy names one of the service's present containers.
     fn has_target(&self, policy: &Policy) -> bool {
         let Ok(party) = target(policy).parse() else { return false };
-        self.containers.iter().any(|container| matches(container, &party))
+        self.targets.present.iter().any(|container| {
+            container.service.eq_ignore_ascii_case(&self.old.name) && container.matches(&party)
+        })
     }
 }
 
-fn matches(container: &Container, party: &Party) -> bool {
-    match party {
-        Party::Everyone => true,
-        Party::Labelled(key, value) => container.label(key) == Some(value),
-        Party::Named(name) => {
-            let endpoints = container.snapshot.network_settings.networks.values().flatten();
-            let aliases = endpoints.flat_map(|endpoint| &endpoint.aliases);
-            let replica = container.replica();
-            let own = [&container.name, &container.snapshot.config.hostname, &replica];
-            aliases.chain(own).any(|own| own.eq_ignore_ascii_case(name))
-        }
-    }
+fn is_on_any(service: &ServiceRequest, networks: &[&NetworkRequest]) -> bool {
+    let names = network_names(service);
+    networks.iter().any(|network| names.contains(&network.name.to_lowercase()))
 }
 
 /// Whether a source policy may apply to a port. The number of a dynamic one is not known here.

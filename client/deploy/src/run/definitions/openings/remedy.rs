@@ -53,7 +53,7 @@ impl<'a> Remedy<'a> {
         if opening.policies.iter().any(|policy| !moved.is_whole_target(policy, moved.old)) {
             self.caveats.insert(format!(
                 "this restricts all replicas of {}, although a policy may name only some of them",
-                moved.service.key
+                moved.key
             ));
         }
         if is_editable && self.files.is_some() {
@@ -75,7 +75,7 @@ impl<'a> Remedy<'a> {
     }
 
     fn add_keys(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
-        let service = &moved.service.key;
+        let service = moved.key;
         let policies = opening.policies.iter();
         let (key, entries): (_, Vec<_>) = match opening.kind {
             Kind::Clients if opening.policies.is_empty() => return,
@@ -92,7 +92,7 @@ impl<'a> Remedy<'a> {
                 ("sources", own.cloned().collect())
             }
         };
-        self.lists.entry(service.clone()).or_default().entry(key).or_default().extend(entries);
+        self.lists.entry(service.to_owned()).or_default().entry(key).or_default().extend(entries);
         let is_closed = |name: &String| {
             opening.settings.iter().any(|old| old.name.eq_ignore_ascii_case(name))
                 || opening.policies.iter().any(|old| old.network.eq_ignore_ascii_case(name))
