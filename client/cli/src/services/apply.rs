@@ -20,6 +20,7 @@ use api::error::harmless;
 use api::types::{ApplyAnswer, ApplyRequest, Dialect};
 
 use crate::agent_level::require_supported_level;
+use crate::services::hosts::RestrictionsArg;
 use crate::terminal::output::{Io, ListFormat, count};
 use files::FileArgs;
 use local_networks::LocalNetworks;
@@ -36,6 +37,8 @@ pub struct ApplyArgs {
     /// free
     #[arg(long)]
     ports_later: bool,
+    #[command(flatten)]
+    restrictions: RestrictionsArg,
     /// Show the changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -83,6 +86,9 @@ pub(crate) async fn apply(
     let compose = format!("docker compose{flags}");
     let planned = plan::dry_run(client, &stack, &mut request).await;
     let planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
+    if !args.restrictions.lift_restrictions {
+        deploy::check_openings(client, &stack, &request).await?;
+    }
     io.explain(&warnings::text(&stack))?;
     io.explain(&discovery::notices(client, &stack).await?)?;
     if args.dry_run {

@@ -1,0 +1,74 @@
+//! `overlayd apply` against a mock agent whose service `web` is on an isolated network.
+
+use std::process::Output;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use api::testing::{network, serve};
+use api::types::{ApplyRequest, Convergence, DataPlane};
+use axum::routing::{MethodRouter, get, post};
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+/// A file that moves `web` to an open network.
+const MOVED: &str = "name: shop\nservices: {web: {image: app, networks: [b]}}\nnetworks: {b: {}}\n";
+
+fn answer(body: Value) -> MethodRouter {
+    get(move || std::future::ready(Json(body.clone())))
+}
+
+fn agent(has_written: Arc<AtomicBool>) -> Router {
+    let status = json!({
+        "version": env!("CARGO_PKG_VERSION"), "phase": "joined", "problems": [],
+        "members": {"alive": 1, "suspect": 0, "down": 0},
+        "converged": Convergence::default(), "data_plane": DataPlane::default(),
+    });
+    let mut isolated = json!(network());
+    isolated["name"] = json!("shop_a");
+    isolated["isolated"] = json!(true);
+    let project = json!({"services": [{"name": "web", "networks": {"shop_a": {}}}]});
+    let apply = move |Json(request): Json<ApplyRequest>| {
+        has_written.fetch_or(!request.dry_run, Ordering::Relaxed);
+        let change = json!({"action": "create", "subject": "network", "name": "shop_b"});
+        std::future::ready(Json(json!({"applied": !request.dry_run, "changes": [change]})))
+    };
+    Router::new()
+        .route("/v1/status", answer(status))
+        .route("/v1/projects", answer(json!([])))
+        .route("/v1/projects/shop", answer(project))
+        .route("/v1/networks", answer(json!([isolated])))
+        .route("/v1/policies", answer(json!([])))
+        .route("/v1/endpoints", answer(json!([])))
+        .route("/v1/apply", post(apply))
+}
+
+/// Applies `file`, and returns the output and whether the agent was asked for a change.
+async fn apply(file: &str, flags: &[&str]) -> (Output, bool) {
+    let has_written = Arc::new(AtomicBool::new(false));
+    let served = serve(agent(has_written.clone()));
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    std::fs::write(directory.path().join("compose.yaml"), file).expect("a writable directory");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_overlayd-client"));
+    command.env_clear().current_dir(directory.path()).arg("--socket").arg(&served.socket);
+    command.args(["apply", "--quiet", "-f", "compose.yaml"]).args(flags);
+    let output = command.output().await.expect("the binary starts");
+    (output, has_written.load(Ordering::Relaxed))
+}
+
+#[tokio::test]
+async fn apply_refuses_a_move_from_an_isolated_network_to_an_open_one() {
+    let (output, has_written) = apply(MOVED, &[]).await;
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("web is isolated on shop_a, but would be open"), "{output:?}");
+    assert_eq!((output.status.code(), has_written), (Some(1), false));
+}
+
+#[tokio::test]
+async fn apply_accepts_the_move_with_the_isolation_or_the_flag() {
+    let closed = MOVED.replace("b: {}", "b: {x-overlayd: {isolated: true}}");
+    for (file, flags) in [(closed.as_str(), &[][..]), (MOVED, &["--lift-restrictions"][..])] {
+        let (output, has_written) = apply(file, flags).await;
+        assert!(output.status.success() && has_written, "{output:?}");
+    }
+}
