@@ -1,9 +1,10 @@
 //! Sets up a sandbox's mounts: its own `/sys`, `/etc/resolv.conf` and `/etc/hosts`, and masks over
 //! the host's resolver sockets.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -80,17 +81,21 @@ pub(super) fn prepare_with(names: &Names, files: Option<&ResolverFiles>) -> Resu
 }
 
 /// Adds the `--add-host` entries and the `addresses` of `hostname` to `/etc/hosts`. Call it after
-/// [`prepare`]. On a host without that file, only DNS resolves the host name.
+/// [`prepare`].
+///
+/// # Errors
+/// The file cannot be replaced, and there are `--add-host` entries. DNS resolves the host name too.
 pub(super) fn add_hosts(
     names: &Names,
     hostname: &str,
     addresses: &[IpAddr],
 ) -> Result<(), MountError> {
-    let target = fs::canonicalize(HOSTS).unwrap_or_else(|_| HOSTS.into());
-    if names.hosts.is_empty() && (addresses.is_empty() || !target.exists()) {
+    if names.hosts.is_empty() && addresses.is_empty() {
         return Ok(());
     }
-    replace(&target, |hosts| names.hosts_file(hostname, addresses, hosts))
+    let target = fs::canonicalize(HOSTS).unwrap_or_else(|_| HOSTS.into());
+    let replaced = replace(&target, |hosts| names.hosts_file(hostname, addresses, hosts));
+    if names.hosts.is_empty() { Ok(()) } else { replaced }
 }
 
 /// Mounts a file over `target`. `own` derives its content from the host's file.
@@ -98,7 +103,9 @@ fn replace(target: &Path, own: impl FnOnce(&str) -> String) -> Result<(), MountE
     let place = |source| MountError::Place { path: target.into(), source };
     let mut hosts = Vec::new();
     let read = File::open(target).and_then(|file| file.take(HOSTS_LIMIT).read_to_end(&mut hosts));
-    read.map_err(place)?;
+    if read.map_err(place)? as u64 == HOSTS_LIMIT {
+        return Err(place(io::ErrorKind::FileTooLarge.into()));
+    }
     place_file(target, &own(&String::from_utf8_lossy(&hosts))).map_err(place)
 }
 
@@ -133,9 +140,12 @@ fn resolv_conf(hosts: &str, names: &Names) -> String {
 /// Mounts a file with `content` over `target`. The file is on a tmpfs that is mounted nowhere else.
 fn place_file(target: &Path, content: &str) -> io::Result<()> {
     let stage = staging_directory(target)?;
-    mount("tmpfs", stage, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755,size=1m")?;
+    mount("tmpfs", stage, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755,size=32m")?;
     let file = stage.join("file");
-    let placed = fs::write(&file, content).and_then(|()| Ok(mount_bind(&file, target)?));
+    let placed = fs::write(&file, content)
+        // Whatever the umask is, a command that drops its privileges must read the file.
+        .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o644)))
+        .and_then(|()| Ok(mount_bind(&file, target)?));
     unmount(stage, UnmountFlags::DETACH)?;
     placed
 }
@@ -193,8 +203,8 @@ fn staging_directory(target: &Path) -> io::Result<&'static Path> {
 const SYS: &str = "/sys";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
-/// Bytes of the host's file that are read.
-const HOSTS_LIMIT: u64 = 512 << 10;
+/// A host's file must be smaller than this many bytes. Block lists in `/etc/hosts` have a few MiB.
+const HOSTS_LIMIT: u64 = 16 << 20;
 /// Directories that a file system may be mounted over for a moment.
 const STAGES: [&str; 3] = ["/tmp", "/mnt", "/run"];
 /// Sockets of nss-resolve and of nscd.

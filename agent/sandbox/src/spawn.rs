@@ -71,7 +71,8 @@ pub async fn run(
         // cannot run.
         let checks = Checks::listen(client.socket(), helper.child.id()).ok();
         let endpoints = attach(client, helper.child.id(), requests).await?;
-        let addresses = hostname_addresses(client, &endpoints).await?;
+        // If the agent has just stopped, DNS still resolves the host name.
+        let addresses = hostname_addresses(client, &endpoints).await.unwrap_or_default();
         helper.go(endpoints.first(), addresses).await?;
         match helper.report().await? {
             Some(failed) => {

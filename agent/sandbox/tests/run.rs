@@ -41,6 +41,7 @@ fn main() -> ExitCode {
         inherited_children_survive,
         orphans_of_inherited_children_survive,
         sysfs_shows_the_sandbox_interfaces_and_keeps_submounts,
+        resolver_file_is_whole_and_readable_under_any_umask,
     ];
     let trials = tests.map(|(name, test)| {
         let trial = Trial::test(name, move || {
@@ -177,6 +178,20 @@ fn sysfs_shows_the_sandbox_interfaces_and_keeps_submounts() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(stdout.starts_with("visible\n") && stdout.contains("\nlo\n"), "{stdout}");
     assert!(!stdout.contains("ovt-sys"), "{stdout}");
+}
+
+fn resolver_file_is_whole_and_readable_under_any_umask() {
+    let script = r#"
+        { yes '# comment' | head -n 100000; echo search last.example; } > "$1"
+        mount --bind "$1" /etc/resolv.conf
+        umask 077
+        "$0" run -- sh -c 'stat -L -c %a /etc/resolv.conf; grep search /etc/resolv.conf'"#;
+    let file = tempfile::Builder::new().prefix("ovt-").tempfile().expect("a file");
+    let mut host = Command::new("unshare");
+    host.args(["--mount", "sh", "-ec", script]);
+    host.arg(std::env::current_exe().expect("the test binary")).arg(file.path());
+    let output = host.output().expect("unshare is installed");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "644\nsearch last.example\n", "{output:?}");
 }
 
 fn sandboxed(script: &str) -> Command {

@@ -136,7 +136,7 @@ fn denied(lab: &Lab) -> Result<()> {
     h1.overlayd(&["network", "create", "later"])?.ok()?;
     // Run the sandbox under the same wrapper, because the agent cannot enter the namespace of a
     // process that has more capabilities than the agent.
-    let run = ["run", "--network", "later", "--name", "c", "--", "getent", "hosts", "c"];
+    let run = ["run", "--network", "later", "--name", "c", "--", "getent", "hosts", "c.later"];
     h1.exec(&[&wrapper[..], &[&binary()?.to_string_lossy()], &run].concat())?;
     ensure!(keeper(h1)? == old, "the old keeper is gone");
     probes.finish()

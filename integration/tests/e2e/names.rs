@@ -104,8 +104,8 @@ fn the_rest_is_forwarded(lab: &Lab) -> Result<()> {
     ensure!(found == ["198.51.100.7"], "{found:?}");
     let asked = upstream.asked();
     ensure!(asked > 0, "nobody asked the upstream");
-    // Cluster names are never forwarded upstream.
-    boxes[0].resolve("s1", 4)?;
+    // Cluster names are never forwarded upstream. `/etc/hosts` would answer for the short name.
+    boxes[0].resolve("s1.app", 4)?;
     ensure!(upstream.asked() == asked, "a name of ours was asked of the upstream");
 
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -127,7 +127,7 @@ fn the_rest_is_forwarded(lab: &Lab) -> Result<()> {
 
     lab.host(1).overlayd(&["network", "create", "inner", "--internal"])?.ok()?;
     let inner = lab.host(1).run("inner", "i1", &["sleep", "600"])?;
-    eventually("its own name is known", Duration::from_secs(5), || inner.resolve("i1", 4))?;
+    eventually("its own name is known", Duration::from_secs(5), || inner.resolve("i1.inner", 4))?;
     let asked = upstream.asked();
     ensure!(inner.resolve("www.example", 4).is_err(), "an internal network forwards");
     ensure!(upstream.asked() == asked, "a question left an internal network");
