@@ -18,7 +18,7 @@ fn answer(body: Value) -> MethodRouter {
     get(move || std::future::ready(Json(body.clone())))
 }
 
-fn agent(has_written: Arc<AtomicBool>) -> Router {
+fn agent(has_written: Arc<AtomicBool>, policies: Value) -> Router {
     let status = json!({
         "version": env!("CARGO_PKG_VERSION"), "phase": "joined", "problems": [],
         "members": {"alive": 1, "suspect": 0, "down": 0},
@@ -38,15 +38,19 @@ fn agent(has_written: Arc<AtomicBool>) -> Router {
         .route("/v1/projects", answer(json!([])))
         .route("/v1/projects/shop", answer(project))
         .route("/v1/networks", answer(json!([isolated])))
-        .route("/v1/policies", answer(json!([])))
+        .route("/v1/policies", answer(policies))
         .route("/v1/endpoints", answer(json!([])))
         .route("/v1/apply", post(apply))
 }
 
 /// Applies `file`, and returns the output and whether the agent was asked for a change.
 async fn apply(file: &str, flags: &[&str]) -> (Output, bool) {
+    apply_with_policies(file, flags, json!([])).await
+}
+
+async fn apply_with_policies(file: &str, flags: &[&str], policies: Value) -> (Output, bool) {
     let has_written = Arc::new(AtomicBool::new(false));
-    let served = serve(agent(has_written.clone()));
+    let served = serve(agent(has_written.clone(), policies));
     let directory = tempfile::tempdir().expect("a temporary directory");
     std::fs::write(directory.path().join("compose.yaml"), file).expect("a writable directory");
     let mut command = Command::new(env!("CARGO_BIN_EXE_overlayd-client"));
@@ -70,5 +74,31 @@ async fn apply_accepts_the_move_with_the_isolation_or_the_flag() {
     for (file, flags) in [(closed.as_str(), &[][..]), (MOVED, &["--lift-restrictions"][..])] {
         let (output, has_written) = apply(file, flags).await;
         assert!(output.status.success() && has_written, "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn apply_takes_an_added_service_for_a_rename_only_with_prune() {
+    let added = MOVED.replace("web:", "docs:");
+    let (output, has_written) = apply(&added, &[]).await;
+    assert!(output.status.success() && has_written, "{output:?}");
+    let (output, has_written) = apply(&added, &["--prune"]).await;
+    assert!(String::from_utf8_lossy(&output.stderr).contains("in place of web"), "{output:?}");
+    assert!(!has_written);
+}
+
+#[tokio::test]
+async fn apply_matches_policies_by_the_labels_that_endpoints_get() {
+    let labels = "labels: {overlayd.tier: back}, deploy: {labels: {overlayd.zone: x}}";
+    let file = MOVED.replace("image: app", &format!("image: app, {labels}"));
+    for (target, is_kept) in [
+        ("com.docker.compose.service=web", true),
+        ("overlayd.tier=back", true),
+        ("overlayd.zone=x", false),
+    ] {
+        let policy =
+            json!({"id": "1", "network": "shop_b", "from": "proxy", "to": target, "ports": []});
+        let (output, has_written) = apply_with_policies(&file, &[], json!([policy])).await;
+        assert_eq!(has_written, is_kept, "{target}: {output:?}");
     }
 }

@@ -92,6 +92,15 @@ impl Document {
         names.unwrap_or_default().split_whitespace()
     }
 
+    /// The `labels` of a service, without its `deploy.labels`, which no container gets.
+    pub fn container_labels(&self, service: &str) -> impl Iterator<Item = (&str, &str)> + use<'_> {
+        let labels = self.0.map("services").and_then(|all| all.map(service)?.map("labels"));
+        labels.into_iter().flat_map(|labels| &labels.0).filter_map(|(key, value)| match value {
+            Tree::Plain(text) | Tree::Quoted(text) => Some((key.as_str(), text.as_str())),
+            _ => None,
+        })
+    }
+
     /// Replaces an entry of `secrets` or `configs` with one that has a `file`.
     pub(super) fn set_file(&mut self, section: &str, key: &str, file: String) {
         let entry = Members(vec![("file".to_owned(), Tree::Quoted(file))]);

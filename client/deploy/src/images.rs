@@ -29,7 +29,7 @@ pub(crate) use self::credentials::Login;
 pub(crate) use self::delivery::deliver;
 pub(crate) use self::downgrade::Released;
 pub(crate) use self::platforms::PlatformSearch;
-pub(crate) use self::reference::registry as registry_of;
+pub(crate) use self::reference::{registry as registry_of, repository};
 pub(crate) use self::saved::SavedImage;
 pub(crate) use self::workstation::Workstation;
 use crate::host::operation::HostOperation;

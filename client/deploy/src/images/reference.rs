@@ -29,7 +29,7 @@ pub(super) fn with_tag(reference: &str) -> String {
 }
 
 /// Returns a reference without its tag and digest, in the short form that Docker reports.
-pub(super) fn repository(reference: &str) -> &str {
+pub(crate) fn repository(reference: &str) -> &str {
     let name = reference.split_once('@').map_or(reference, |(name, _)| name);
     let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     let name = tagged.map_or(name, |(name, _)| name);

@@ -209,7 +209,13 @@ impl Prepared {
         let comparison = if local_only {
             None
         } else {
-            let read = Comparison::read(cluster, &state.services, &input.request, &project.defined);
+            let read = Comparison::read(
+                cluster,
+                &state.services,
+                &input.request,
+                &project.defined,
+                |old, new| Comparison::may_rename(&project, &world, &scope, old, new),
+            );
             Some(Box::pin(read).await?)
         };
         if let Some(comparison) = &comparison {

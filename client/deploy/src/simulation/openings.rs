@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use api::types::{Exposed, Policy, Protocol};
+use api::types::{Exposed, NetworkRequest, Policy, Protocol};
 use serde_json::{Value, json};
 
 use super::execution::{fails, succeeds};
@@ -205,5 +205,102 @@ fn the_old_file_deploys_after_a_killed_removal_of_an_open_network() {
         let state = deployed(file(&["a", "b"]), Vec::new()).await;
         let killed = killed_after(&state, &File::new(file(&["a"])), 1).await;
         succeeds(&killed, Command::Save, &File::new(file(&["a", "b"]))).await;
+    });
+}
+
+/// A file with one service on `b`, which is deployed without `--prune`.
+fn unpruned(key: &str, image: &str) -> Rc<File> {
+    let services = json!({"services": {key: service("one", json!({"image": image}))}});
+    let mut file = File::new(on_networks(services, &["b"]));
+    Rc::get_mut(&mut file).expect("the only reference").input.request.prune = false;
+    file
+}
+
+#[test]
+fn without_prune_only_the_same_image_counts_as_a_rename() {
+    with_paused_clock(async {
+        let state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        succeeds(&state, Command::Up, &unpruned("docs", "docs")).await;
+        for image in ["app", "app:2"] {
+            fails(&state, Command::Up, &unpruned("site", image), &["in place of web"]).await;
+        }
+    });
+}
+
+#[test]
+fn a_policy_for_a_compose_label_can_be_repeated_on_the_new_network() {
+    with_paused_clock(async {
+        for target in ["com.docker.compose.service=web", "com.docker.compose.project=shop"] {
+            let moved = File::new(on(&["b"]));
+            let mut state = deployed(on(&["a"]), vec![allow("proxy", target)]).await;
+            fails(&state, Command::Up, &moved, &["web is isolated on shop_a"]).await;
+            state.policies.push(Policy { network: "shop_b".into(), ..allow("proxy", target) });
+            succeeds(&state, Command::Up, &moved).await;
+        }
+    });
+}
+
+#[test]
+fn a_label_that_policies_do_not_see_keeps_no_restriction() {
+    with_paused_clock(async {
+        let ineffective = Policy { network: "shop_b".into(), ..allow("proxy", "tier=back") };
+        let state = deployed(on(&["a"]), vec![allow("proxy", "web"), ineffective]).await;
+        let moved = File::new(with(on(&["b"]), "labels", json!({"tier": "back"})));
+        fails(&state, Command::Up, &moved, &["open to every client on shop_b"]).await;
+    });
+}
+
+/// Creates the network `proxy` outside the project. In the model, its ID is its name.
+fn add_proxy_network(state: &mut State, isolated: bool) {
+    let network = NetworkRequest { name: "proxy".into(), isolated, ..NetworkRequest::default() };
+    state.write(|records| _ = records.networks.insert("proxy".into(), Rc::new(network)));
+}
+
+#[test]
+fn an_open_network_does_not_let_an_isolated_service_join_a_shared_or_physical_one() {
+    let external = json!({"external": true, "name": "proxy"});
+    let physical = json!({
+        "driver": "macvlan", "driver_opts": {"parent": "eth0"},
+        "ipam": {"config": [{"subnet": "192.0.2.0/24"}]},
+    });
+    with_paused_clock(async {
+        let mut state = deployed(isolating(on(&["a", "b"]), "a"), Vec::new()).await;
+        add_proxy_network(&mut state, false);
+        for (network, name) in [(external, "proxy"), (physical, "shop_c")] {
+            let mut file = isolating(on(&["a", "b", "c"]), "a");
+            file["networks"]["c"] = network;
+            let cause = format!("open to every client on {name}");
+            fails(&state, Command::Up, &File::new(file), &[&cause]).await;
+        }
+    });
+}
+
+#[test]
+fn a_network_is_checked_under_a_prefix_of_its_id() {
+    let file = |reference: &str| {
+        let mut file = on(&["b"]);
+        file["networks"]["b"] = json!({"external": true, "name": reference});
+        File::new(file)
+    };
+    with_paused_clock(async {
+        let mut state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        // The model's hosts know networks only by name.
+        state.is_dry_run = true;
+        add_proxy_network(&mut state, false);
+        fails(&state, Command::Up, &file("prox"), &["open to every client on proxy"]).await;
+        add_proxy_network(&mut state, true);
+        succeeds(&state, Command::Up, &file("prox")).await;
+        fails(&state, Command::Up, &file("unknown"), &["open to every client on unknown"]).await;
+    });
+}
+
+#[test]
+fn a_killed_addition_of_a_network_does_not_waive_its_list() {
+    with_paused_clock(async {
+        let state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        let open = isolating(on(&["a", "b"]), "a");
+        let listed = with(open.clone(), "x-overlayd", json!({"allow_from": []}));
+        let killed = killed_after(&state, &File::new(listed), 1).await;
+        fails(&killed, Command::Save, &File::new(open), &["open to every client on shop_b"]).await;
     });
 }

@@ -57,6 +57,15 @@ impl InterruptedMoves {
         self.standby_sides.get(name)
     }
 
+    /// Whether the service was leaving `network`, and has no `allow_from` there. During the steps of
+    /// a rolling update, the standby label lists the old networks, and not those that are added.
+    pub(super) fn is_open_on_standby(&self, name: &str, network: &str) -> bool {
+        let Some(side) = self.standby_side(name) else { return false };
+        let listed = side.labels.get(STANDBY_LABEL).map_or("", String::as_str);
+        // In other stages the label lists added networks too, which the list has protected so far.
+        side.allow_from.is_none() && listed.split(',').any(|own| own.eq_ignore_ascii_case(network))
+    }
+
     /// Whether another of the `saved` services reaches this one only on a standby network.
     pub(super) fn serves_on_standby(&self, key: &str, saved: &ByName) -> bool {
         let Some(standby) = self.standby_side(key) else { return false };

@@ -2,11 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::compose::PROJECT;
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{ApplyRequest, Change, Network, NetworkRequest, NetworkState, Node};
 
+use super::ByName;
 use crate::run::cluster::Cluster;
+
+/// The length of the shortest prefix that the agent accepts for an ID.
+const MIN_ID_PREFIX: usize = 4;
 
 /// The settings of networks, by their names in lower case.
 pub(super) type Networks = BTreeMap<String, NetworkRequest>;
@@ -25,6 +30,10 @@ pub(super) struct NetworkChanges {
     pub(super) descriptions: Vec<String>,
     /// The networks whose old egress nodes have all left the cluster.
     pub(super) lost_egress: Vec<String>,
+    /// The existing networks that the files define and the project owns, in lower case.
+    owned: BTreeSet<String>,
+    /// The names of the existing networks, by ID.
+    names: BTreeMap<String, String>,
 }
 
 impl NetworkChanges {
@@ -45,6 +54,12 @@ impl NetworkChanges {
             cluster.retry(|| cluster.agent.apply(&dry_run))
         );
         let mut changes = Self::new(&existing?, &request.networks, &planned?.changes);
+        for name in request.networks.iter().map(|network| network.name.to_lowercase()) {
+            let owner = changes.before.get(&name).and_then(|network| network.labels.get(PROJECT));
+            if owner == Some(&request.project) {
+                changes.owned.insert(name);
+            }
+        }
         if changes.undo.iter().any(|network| !network.egress.is_empty()) {
             changes.forget_removed_nodes(&cluster.retry(|| cluster.agent.nodes()).await?);
         }
@@ -85,6 +100,7 @@ impl NetworkChanges {
             let fixed = NetworkRequest { driver, ..NetworkRequest::default() };
             let settings = with_settings_of(network, &fixed);
             changes.before.insert(network.name.to_lowercase(), settings);
+            changes.names.insert(network.id.clone(), network.name.clone());
         }
         changes.after.clone_from(&changes.before);
         for wanted in wanted {
@@ -107,6 +123,45 @@ impl NetworkChanges {
             changes.after.insert(name, after);
         }
         changes
+    }
+
+    /// Whether a network is the project's own, and not an external one or that of another project.
+    pub(super) fn is_own(&self, network: &NetworkRequest) -> bool {
+        self.created.contains(&network.name) || self.owned.contains(&network.name.to_lowercase())
+    }
+
+    /// The name of the network that a definition refers to by its name, its ID or a prefix of that.
+    fn resolve<'a>(&'a self, reference: &'a str) -> &'a str {
+        let key = reference.to_lowercase();
+        if self.after.contains_key(&key) || key.len() < MIN_ID_PREFIX {
+            return reference;
+        }
+        let mut matches = self.names.iter().filter(|(id, _)| id.starts_with(&key));
+        match (matches.next(), matches.next()) {
+            (Some((_, name)), None) => name.as_str(),
+            _ => reference,
+        }
+    }
+
+    /// Copies the definitions, with names in place of the IDs of networks.
+    pub(super) fn with_names(&self, definitions: &ByName) -> ByName {
+        let mut named = definitions.clone();
+        for definition in named.values_mut() {
+            for (reference, attachment) in std::mem::take(&mut definition.networks) {
+                definition.networks.insert(self.resolve(&reference).to_owned(), attachment);
+            }
+        }
+        named
+    }
+
+    /// Lists each network of the definitions that cannot be resolved as one without restrictions.
+    pub(super) fn assume_unknown_are_open(&mut self, definitions: &ByName) {
+        for reference in definitions.values().flat_map(|definition| definition.networks.keys()) {
+            let name = self.resolve(reference).to_owned();
+            self.after
+                .entry(name.to_lowercase())
+                .or_insert_with(|| NetworkRequest { name, ..NetworkRequest::default() });
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -8,6 +8,7 @@ mod remedy;
 mod targets;
 
 use api::client::Client;
+use api::compose::SERVICE;
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{ApplyRequest, NetworkRequest, Policy, PortRequest, Published, ServiceRequest};
@@ -16,7 +17,8 @@ use types::spec::Party;
 use self::remedy::Remedy;
 use self::targets::Labels;
 pub(in crate::run) use self::targets::Targets;
-use super::Comparison;
+use super::comparison::has_same_networks;
+use super::{ByName, Comparison};
 use crate::model::network_names;
 use crate::output::Output;
 use crate::run::cluster::Cluster;
@@ -63,6 +65,9 @@ struct Move<'a> {
     labels: &'a Labels,
     old: &'a ServiceRequest,
     new: &'a ServiceRequest,
+    /// All definitions. Unlike those of `comparison`, they refer to networks only by name.
+    saved: &'a ByName,
+    wanted: &'a ByName,
     comparison: &'a Comparison,
     targets: &'a Targets,
     /// The policies that commands have created.
@@ -80,7 +85,10 @@ pub async fn check_openings(
 ) -> Result<(), Failure> {
     let cluster = Cluster::new(client, &stack.project, Output(&|_, _| ()));
     let live = client.project(&stack.project).await?.services;
-    let comparison = Comparison::read(&cluster, &live, request, &stack.startup.defined).await?;
+    // `apply` does not know the images of the live services, so only a prune suggests a rename.
+    let defined = &stack.startup.defined;
+    let comparison =
+        Comparison::read(&cluster, &live, request, defined, |_, _| request.prune).await?;
     if comparison.moves.is_empty() {
         return Ok(());
     }
@@ -106,14 +114,21 @@ impl Comparison {
         let mut failure =
             Failure::new("the change of networks would lift restrictions, so nothing was changed");
         let mut remedy = Remedy::new(files, &self.networks.created);
+        let saved = self.networks.with_names(&self.saved);
+        let wanted = self.networks.with_names(&self.wanted);
         for (key, labels) in &targets.planned {
             for (old, new) in self.moves.iter().filter(|(_, new)| key.eq_ignore_ascii_case(new)) {
+                if has_same_networks(&saved[old], &wanted[new]) {
+                    continue;
+                }
                 let moved = Move {
                     project: cluster.project,
                     key,
                     labels,
-                    old: &self.saved[old],
-                    new: &self.wanted[new],
+                    old: &saved[old],
+                    new: &wanted[new],
+                    saved: &saved,
+                    wanted: &wanted,
                     comparison: self,
                     targets,
                     policies: &policies,
@@ -150,7 +165,8 @@ impl<'a> Move<'a> {
     }
 
     /// Isolation applies per network, so each network that the service joins needs its own. A service
-    /// that keeps its closed networks and has an open one may join further open ones.
+    /// that keeps its closed networks and has an open one may join further open overlay networks of
+    /// its project.
     fn lost_isolations(&self) -> Vec<Opening<'a>> {
         let old = self.attached(self.old);
         let settings = Vec::from_iter(old.iter().copied().filter(|network| network.isolated));
@@ -175,8 +191,12 @@ impl<'a> Move<'a> {
             } else if leaves_closed {
                 true
             } else {
-                let gains_clients = open.is_empty() || self.admits_peer(network, &closed, &open);
-                gains_clients && !self.is_still_on(network)
+                let gains_clients = open.is_empty()
+                    || network.is_physical()
+                    || !self.comparison.networks.is_own(network)
+                    || self.admits_peer(network, &closed, &open);
+                let interrupted = &self.comparison.interrupted;
+                gains_clients && !interrupted.is_open_on_standby(&self.old.name, &network.name)
             };
             if needs_isolation && !stays_closed(network) {
                 let (settings, policies) = (settings.clone(), policies.clone());
@@ -194,18 +214,11 @@ impl<'a> Move<'a> {
         closed: &[&NetworkRequest],
         open: &[&NetworkRequest],
     ) -> bool {
-        let Comparison { saved, wanted, .. } = self.comparison;
-        saved.values().any(|peer| {
+        self.saved.values().any(|peer| {
             is_on_any(peer, closed)
                 && !is_on_any(peer, open)
-                && wanted.get(&peer.name).is_some_and(|next| is_on_any(next, &[network]))
+                && self.wanted.get(&peer.name).is_some_and(|next| is_on_any(next, &[network]))
         })
-    }
-
-    /// Whether an interrupted run has left the service on a network that is no longer active.
-    fn is_still_on(&self, network: &NetworkRequest) -> bool {
-        let standby = self.comparison.interrupted.standby_side(&self.old.name);
-        standby.is_some_and(|side| is_on_any(side, &[network]))
     }
 
     /// An outbound list on any network restricts the whole container.
@@ -293,6 +306,12 @@ impl<'a> Move<'a> {
                 let full_name = format!("{}_{}", self.project, version.name);
                 let mut names = aliases.chain([&version.name, &full_name]);
                 names.any(|own| own.eq_ignore_ascii_case(&name))
+            }
+            // The version before a rename had its own name in this label.
+            Ok(Party::Labelled(key, value))
+                if key == SERVICE && !version.name.eq_ignore_ascii_case(&self.new.name) =>
+            {
+                value.eq_ignore_ascii_case(&version.name)
             }
             Ok(Party::Labelled(key, value)) => self.labels.get(&key) == Some(&value),
             Err(_) => false,

@@ -12,7 +12,7 @@ pub(super) type Labels = BTreeMap<String, String>;
 
 /// The containers before and after a command.
 pub(in crate::run) struct Targets {
-    /// The labels of the new containers, by the key of each service that the command applies.
+    /// The labels that policies see on the new containers, by the key of each applied service.
     pub(super) planned: BTreeMap<String, Labels>,
     pub(super) present: Vec<Identity>,
 }
@@ -31,17 +31,19 @@ impl Targets {
         for service in plan.waves.iter().flatten() {
             let settings = project.services[&service.key].settings();
             let labels = settings.labels.iter();
-            let labels =
-                labels.filter_map(|(&key, &value)| Some((key.to_owned(), value?.to_owned())));
-            planned.insert(service.key.clone(), Labels::from_iter(labels));
+            let labels = labels.filter_map(|(&key, &value)| Some((key, value?)));
+            planned
+                .insert(service.key.clone(), visible_labels(&project.name, &service.key, labels));
         }
         Self { planned, present: world.all_containers().map(Identity::for_container).collect() }
     }
 
     /// The targets of `apply`, which knows the containers only by their endpoints.
     pub(super) fn for_stack(stack: &compose::Stack, endpoints: Vec<Endpoint>) -> Self {
-        let services = stack.services.iter();
-        let planned = services.map(|(key, service)| (key.clone(), service.labels.clone()));
+        let planned = stack.services.keys().map(|key| {
+            let labels = stack.startup.document.container_labels(key);
+            (key.clone(), visible_labels(&stack.project, key, labels))
+        });
         let own = endpoints
             .into_iter()
             .filter(|endpoint| endpoint.labels.get(PROJECT) == Some(&stack.project));
@@ -59,7 +61,9 @@ impl Identity {
         for endpoint in container.snapshot.network_settings.networks.values().flatten() {
             names.extend(endpoint.aliases.iter().cloned());
         }
-        Self { service: container.service.clone(), names, labels: config.labels.clone() }
+        let mut labels = config.labels.clone();
+        labels.retain(|key, _| is_visible(key));
+        Self { service: container.service.clone(), names, labels }
     }
 
     fn for_endpoint(endpoint: Endpoint) -> Option<Self> {
@@ -76,4 +80,23 @@ impl Identity {
             Party::Named(name) => self.names.iter().any(|own| own.eq_ignore_ascii_case(name)),
         }
     }
+}
+
+/// Whether the agent copies a container's label to its endpoints, where policies see it.
+fn is_visible(label: &str) -> bool {
+    label.starts_with("overlayd.") || label == PROJECT || label == SERVICE
+}
+
+/// The labels that policies see on the containers of a service whose files have the `stated` ones.
+fn visible_labels<'a>(
+    project: &str,
+    service: &str,
+    stated: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Labels {
+    let visible = stated.filter(|(key, _)| is_visible(key));
+    let mut labels: Labels =
+        visible.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    labels.insert(PROJECT.to_owned(), project.to_owned());
+    labels.insert(SERVICE.to_owned(), service.to_owned());
+    labels
 }
