@@ -40,6 +40,8 @@ pub(crate) struct DataMove {
     pub(crate) adopted: BTreeSet<String>,
     /// The slots that stay lost although others are adopted, by the key of their service.
     pub(crate) lost_slots: BTreeMap<String, BTreeSet<u32>>,
+    /// The losses that an adoption adds to those of the plan, by the key of their service.
+    pub(crate) data_losses: BTreeMap<String, Vec<String>>,
     /// The volumes and paths that stay behind.
     pub(crate) originals: BTreeSet<String>,
     pub(crate) anonymous: Vec<UnclaimedVolume>,

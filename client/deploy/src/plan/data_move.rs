@@ -79,6 +79,7 @@ pub(crate) fn plan(
             if recovery.is_partial() {
                 planned.lost_slots.insert(key.clone(), recovery.lost_slots.clone());
             }
+            planned.data_losses.insert(key.clone(), recovery.anonymous_losses.clone());
             recoveries.insert(String::from(ServiceName::new(key)), recovery);
         }
         planned

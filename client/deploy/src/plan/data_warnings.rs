@@ -7,8 +7,8 @@ use api::text::some_of;
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
-use super::{data, seniority};
-use crate::model::{Container, Kind, Mount, New, Plan, ServicePlan, Source, Tasks};
+use super::{data, seniority, slots};
+use crate::model::{Container, Kind, Mount, New, Plan, ReplicaName, ServicePlan, Source, Tasks};
 use crate::templates::swarm::{Task, names_task, slot_sources};
 
 /// Adds the warnings and the data losses of a service that gets these `replicas`.
@@ -197,14 +197,28 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
          idle copy, restore the data from a backup",
         some_of(&lost)
     );
-    if slot_sources(of.service).next().is_some() {
+    let names = lost_slot_names(of);
+    if let Some(first) = names.first() {
         loss += &format!(
-            ", and run `overlayd volume move {}.SLOT --to NODE --adopt` for each lost slot, with \
-             all of its volumes on that node",
-            of.service.full_name()
+            ", and adopt each lost slot ({}) on a node with all of its volumes, as with `overlayd \
+             volume move {first} --to NODE --adopt`",
+            some_of(&names)
         );
     }
     Some(loss)
+}
+
+/// The names of the lost slots that have data of their own. A slot that this run adds had none.
+fn lost_slot_names(of: &Observed<'_>) -> Vec<String> {
+    if slot_sources(of.service).next().is_none() {
+        return Vec::new();
+    }
+    let ranks = slots::ranks(of);
+    let former_count = of.deployment.map_or(0, |record| record.replicas);
+    let mut lost = slots::lost(of);
+    lost.retain(|slot| ranks.contains_key(slot) || *slot <= former_count);
+    let service = of.service.full_name();
+    lost.into_iter().map(|slot| ReplicaName::for_slot(&service, slot).to_string()).collect()
 }
 
 /// The copies that stay in use after the removal of a node with data, which may have been older.

@@ -56,6 +56,11 @@ pub(super) fn in_use(of: &Observed<'_>) -> BTreeSet<u32> {
     ranked.into_iter().chain(unranked).take(count).collect()
 }
 
+/// The slots [in use](in_use) whose data the record has on no node.
+pub(super) fn lost(of: &Observed<'_>) -> BTreeSet<u32> {
+    in_use(of).into_iter().filter(|slot| recorded_node(of, *slot).is_none()).collect()
+}
+
 /// The keys in `data_ranks` of the lost slots that a service with these `replicas` has scaled away.
 pub(super) fn given_up_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> Vec<String> {
     let has_loss = of.deployment.is_some_and(|record| !record.lost_data.is_empty());

@@ -20,12 +20,13 @@ use api::types::{DataMoves, Deployment, PendingMove};
 use self::copier::Copier;
 pub(super) use self::copier::stop_helpers;
 pub(super) use self::partial_adoption::stop_if_slots_are_lost;
+use super::cluster::Cluster;
 use super::context::Run;
 use super::fleet::Fleet;
 use super::quorum::check_move;
 use super::rollback::restore;
 use super::update::{Ending, Update};
-use crate::model::{DataMove, ServiceName, State, add_ids};
+use crate::model::{DataMove, ServiceName, State, World, add_ids};
 use crate::output::{all, caused, combine, wrap};
 use crate::plan::data_move::ADOPT_HINT;
 
@@ -91,6 +92,16 @@ pub(super) async fn check(fleet: &Fleet, planned: &DataMove) -> Result<(), Failu
     Ok(())
 }
 
+/// Records `world`, the result of `planned`. The caller must have removed the move's `leftovers`,
+/// because a container counts as a replica again once its volume is no longer marked as old.
+async fn commit(cluster: &Cluster<'_>, world: &World, planned: &DataMove) -> Result<(), Failure> {
+    cluster.record_moves(&world.moves).await?;
+    for name in planned.records.keys() {
+        cluster.record(&world.deployments[name]).await?;
+    }
+    Ok(())
+}
+
 impl<'a> Mover<'a> {
     /// Stops the services, and makes a verified copy the current one. A failure is undone.
     pub(super) async fn switch(run: &'a Run<'a>, planned: &'a DataMove) -> Result<Self, Failure> {
@@ -134,10 +145,7 @@ impl<'a> Mover<'a> {
             self.fingerprint.get_or_init(|| fingerprint);
         }
         stage.set(Stage::Committed);
-        run.cluster.record_moves(&run.prepared.world.moves).await?;
-        for name in planned.records.keys() {
-            run.cluster.record(&run.prepared.world.deployments[name]).await?;
-        }
+        commit(run.cluster, &run.prepared.world, planned).await?;
         // The decision must outlast this manager before the copy gets its first write.
         all([&planned.route.from, &planned.route.to].map(|node| run.cluster.confirm_records(node)))
             .await?;

@@ -202,7 +202,8 @@ impl Prepared {
         };
         // An old copy of a slot that is still lost can bar its node, so no plan may be possible.
         if let Some(planned) = &data_move {
-            Box::pin(stop_if_slots_are_lost(cluster, &fleet, &world, planned, options)).await?;
+            let stop = stop_if_slots_are_lost(cluster, &fleet, &project, &world, planned, options);
+            Box::pin(stop).await?;
         }
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
@@ -289,6 +290,9 @@ impl Prepared {
         }
         seeds.describe(&mut plan);
         image_volumes.describe(&mut plan);
+        for (key, losses) in data_move.iter().flat_map(|planned| &planned.data_losses) {
+            plan.add_data_losses(key, losses.iter().cloned());
+        }
         data_losses::accept(&project.name, &options.start_empty, &mut plan);
         for warning in &plan.warnings {
             cluster.output.explain(&format!("warning: {warning}"));

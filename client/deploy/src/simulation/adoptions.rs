@@ -5,7 +5,8 @@ use std::rc::Rc;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::execution::{fails, succeeds};
+use super::execution::{fails, run_unwatched, succeeds};
+use super::faults::Fault;
 use super::histories::hosts::remove;
 use super::outcome::Command;
 use super::project::File;
@@ -19,11 +20,16 @@ const HOSTS: [&str; 5] = ["h1", "h2", "h3", "h4", "h5"];
 /// The write by which a test knows a restored volume.
 const BACKUP: &str = "/data backup 0";
 
-/// A Swarm file whose `db` mounts these volumes. Each slot has its own `data` and `log`.
+/// A Swarm file whose `db` mounts these volumes. Each slot has its own `data` and `log`, and
+/// `anonymous` has no name.
 fn database_with(volumes: &[&str], count: u32) -> Rc<File> {
     let mut mounts = Vec::new();
     let mut definitions = json!({});
     for &key in volumes {
+        if key == "anonymous" {
+            mounts.push(json!({"type": "volume", "target": "/anonymous"}));
+            continue;
+        }
         mounts.push(json!({"type": "volume", "source": key, "target": format!("/{key}")}));
         let suffix = if matches!(key, "data" | "log") { "-{{.Task.Slot}}" } else { "" };
         definitions[key] = json!({"name": format!("shop_{key}{suffix}")});
@@ -75,7 +81,7 @@ async fn starts_nothing(state: &State, command: Command, file: &Rc<File>, phrase
     let after = fails(state, command, file, &[phrase, "--start-empty db"]).await.state;
     assert_eq!(after.starts(), state.starts());
     assert!(!after.records().deployments["db"].lost_data.is_empty());
-    fails(&after, Command::Save, file, &[]).await;
+    fails(&after, Command::Save, file, &["--start-empty db"]).await;
     after
 }
 
@@ -207,5 +213,99 @@ fn one_copy_of_a_common_volume_does_not_start_further_replicas_empty() {
         remove(&mut state, "h1");
         restore(&mut state, "h4", &["shop_common"]);
         starts_nothing(&state, Command::AdoptData("db", "h4"), &file, "which were removed").await;
+    });
+}
+
+#[test]
+fn a_lost_anonymous_volume_is_adopted_or_given_up() {
+    for (key, volume) in [("data", "shop_data-1"), ("common", "shop_common")] {
+        with_paused_clock(async {
+            let file = database_with(&[key, "anonymous"], 1);
+            let state = succeeds(&cluster(), Command::Save, &file).await.state;
+            let mut state = succeeds(&state, Command::MoveData("db", "h2"), &file).await.state;
+            remove(&mut state, "h2");
+            completes(&state, Command::AdoptData("db", "h1"), &file, &["1 on h1"]).await;
+
+            restore(&mut state, "h4", &[volume]);
+            let adopt = Command::AdoptData("db", "h4");
+            let loss = "the anonymous volume at /anonymous starts empty on h4";
+            let mut state = starts_nothing(&state, adopt, &file, loss).await;
+            state.start_empty.insert("db".into());
+            completes(&state, adopt, &file, &["1 on h4"]).await;
+        });
+    }
+}
+
+#[test]
+fn the_last_adoption_reports_the_lost_anonymous_volume_of_an_earlier_one() {
+    with_paused_clock(async {
+        let file = database_with(&["data", "anonymous"], 3);
+        let state = after_losing(&[], &file).await;
+        // This leaves an old copy of both volumes of slot 3 on h3.
+        let mut state = succeeds(&state, Command::MoveData("db.3", "h5"), &file).await.state;
+        remove(&mut state, "h2");
+        remove(&mut state, "h5");
+        restore(&mut state, "h4", &["shop_data-2"]);
+        let first = Command::AdoptData("db.2", "h4");
+        let state = fails(&state, first, &file, &["shop_db.3 is still lost"]).await.state;
+
+        let last = Command::AdoptData("db.3", "h3");
+        let phrases = ["/anonymous starts empty on h4, which has no copy", "--start-empty db"];
+        let mut refused = fails(&state, last, &file, &phrases).await;
+        assert!(!refused.output.contains("starts empty on h3"), "{}", refused.output);
+        assert_eq!(refused.state.starts(), state.starts());
+
+        refused.state.start_empty.insert("db".into());
+        let state =
+            completes(&refused.state, last, &file, &["1 on h1", "2 on h4", "3 on h3"]).await;
+        assert!(state.hosts["h4"].contents["shop_data-2"].contains(BACKUP));
+    });
+}
+
+#[test]
+fn a_partial_adoption_removes_the_container_that_a_killed_move_has_left() {
+    with_paused_clock(async {
+        let has_slot_2 = |state: &State| {
+            let mut slots =
+                state.containers().filter_map(|(_, own)| own.spec.labels.get(SLOT_LABEL));
+            slots.any(|slot| slot == "2")
+        };
+        let file = database_with(&["data"], 3);
+        let state = after_losing(&[], &file).await;
+        let joined = succeeds(&state, Command::MoveData("db.2", "h1"), &file).await.state;
+        let leave = Command::MoveData("db.2", "h2");
+        let steps = succeeds(&joined, leave, &file).await.steps;
+        let start =
+            steps.iter().position(|(name, _)| name.starts_with("h2: Start ")).expect("a start");
+        let mut state =
+            run_unwatched(&joined, leave, &file, Some((start, Fault::Death))).await.state;
+        remove(&mut state, "h2");
+        remove(&mut state, "h3");
+        assert!(has_slot_2(&state));
+
+        restore(&mut state, "h1", &["shop_data-3"]);
+        let adopt = Command::AdoptData("db.2", "h1");
+        let state = starts_nothing(&state, adopt, &file, "shop_db.3 is still lost").await;
+        assert!(!has_slot_2(&state));
+        let places = ["1 on h1", "2 on h1", "3 on h1"];
+        completes(&state, Command::AdoptData("db.3", "h1"), &file, &places).await;
+    });
+}
+
+#[test]
+fn a_deployment_and_a_repeated_adoption_name_the_lost_slots() {
+    with_paused_clock(async {
+        let file = database_with(&["data"], 3);
+        let mut state = after_losing(&["h2", "h3"], &file).await;
+        let scaled_up = database_with(&["data"], 4);
+        fails(&state, Command::Save, &scaled_up, &["lost slot (shop_db.2, shop_db.3)"]).await;
+
+        restore(&mut state, "h4", &["shop_data-2"]);
+        let adopt = Command::AdoptData("db.2", "h4");
+        let state = starts_nothing(&state, adopt, &file, "shop_db.3 is still lost").await;
+        let phrases = ["lost slot (shop_db.3)", "volume move shop_db.3 --to NODE --adopt"];
+        for command in [Command::Save, adopt] {
+            fails(&state, command, &file, &phrases).await;
+        }
     });
 }

@@ -3,11 +3,11 @@
 //! The record's `lost_data` makes the planner refuse every new replica. An adoption clears it only
 //! if no replica can start without its data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::Deployment;
 
-use crate::model::{DataMove, Mount, Source};
+use crate::model::{DataMove, Kind, Mount, PORTABLE_HINT, Source};
 use crate::plan::observed::Observed;
 use crate::plan::slots;
 use crate::plan::stale_data::source;
@@ -19,20 +19,25 @@ pub(super) struct Recovery {
     adopted_slots: BTreeSet<u32>,
     /// The slots with data of their own that still have no copy.
     pub(super) lost_slots: BTreeSet<u32>,
-    /// Whether every replica has its data.
-    is_complete: bool,
+    /// Whether every replica has its named volumes and host paths.
+    has_named_data: bool,
+    /// A description of each anonymous volume that an adopted replica lacks. These keep no slot
+    /// lost, so that all named copies can be adopted before `--start-empty` gives up the rest.
+    pub(super) anonymous_losses: Vec<String>,
 }
 
 impl Recovery {
     /// `named_slot` is the slot that the subject of the command names.
     pub(super) fn assess(of: &Observed<'_>, planned: &DataMove, named_slot: Option<u32>) -> Self {
+        let to = planned.route.to.as_str();
         if slot_sources(of.service).next().is_none() {
             // A further replica may start on any node, and the copy is on one.
             let is_single = of.service.deploy.global || of.replicas() <= 1;
             return Self {
                 adopted_slots: planned.route.slot.into_iter().collect(),
                 lost_slots: BTreeSet::new(),
-                is_complete: is_single && has_common_volumes(of, planned),
+                has_named_data: is_single && has_common_volumes(of, planned),
+                anonymous_losses: anonymous_losses(of, planned, &[to]),
             };
         }
         let in_use = slots::in_use(of);
@@ -42,10 +47,19 @@ impl Recovery {
             has_common_volumes(of, planned)
                 && has_own_mounts(of, planned, *slot, named_slot == Some(*slot))
         };
-        let lost = in_use.into_iter().filter(|slot| slots::recorded_node(of, *slot).is_none());
         let (adopted_slots, lost_slots): (BTreeSet<u32>, BTreeSet<u32>) =
-            lost.partition(is_restored);
-        Self { adopted_slots, is_complete: lost_slots.is_empty(), lost_slots }
+            slots::lost(of).into_iter().partition(is_restored);
+        // The slots of earlier adoptions are on nodes that have no replica yet.
+        let mut nodes =
+            Vec::from_iter(in_use.iter().filter_map(|slot| slots::recorded_node(of, *slot)));
+        nodes.retain(|node| of.recorded(node) == 0);
+        nodes.extend(adopted_slots.iter().map(|_| to));
+        Self {
+            has_named_data: lost_slots.is_empty(),
+            anonymous_losses: anonymous_losses(of, planned, &nodes),
+            adopted_slots,
+            lost_slots,
+        }
     }
 
     /// Whether some slots are restored, and others are still lost.
@@ -57,10 +71,50 @@ impl Recovery {
     pub(super) fn apply(&self, record: &mut Deployment, node: &str) {
         record.data.entry(node.to_owned()).or_default();
         record.slots.extend(self.adopted_slots.iter().map(|slot| (*slot, node.to_owned())));
-        if self.is_complete {
+        if self.has_named_data && self.anonymous_losses.is_empty() {
             record.lost_data.clear();
         }
     }
+}
+
+/// Describes the anonymous volumes that would start empty after the removal of a node. `nodes` has
+/// the node of each adopted replica. A job's next run gets new volumes anyway.
+fn anonymous_losses(of: &Observed<'_>, planned: &DataMove, nodes: &[&str]) -> Vec<String> {
+    let has_loss = of.deployment.is_some_and(|record| !record.lost_data.is_empty());
+    if !has_loss || of.service.kind == Kind::Job {
+        return Vec::new();
+    }
+    let mut replica_counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for &node in nodes {
+        *replica_counts.entry(node).or_default() += 1;
+    }
+    let mut losses = Vec::new();
+    for mount in of.service.data_mounts().filter(|mount| mount.source == Source::Anonymous) {
+        for (&node, &replicas) in &replica_counts {
+            if count_anonymous_copies(of, planned, node, &mount.target) < replicas {
+                losses.push(format!(
+                    "{mount} starts empty on {node}, which has no copy of it; if `overlayd volume \
+                     ls` shows an old copy, adopt the replica on that node; {PORTABLE_HINT}"
+                ));
+            }
+        }
+    }
+    losses
+}
+
+/// The number of volumes that new replicas on `node` can mount at the anonymous `target`.
+fn count_anonymous_copies(
+    of: &Observed<'_>,
+    planned: &DataMove,
+    node: &str,
+    target: &str,
+) -> usize {
+    let mut copies = Vec::from_iter(of.world.adoptable(of.key, node));
+    copies.retain(|copy| {
+        let is_current = of.world.unclaimed(of.key, node).any(|current| current.name == copy.name);
+        copy.target == target && (is_current || planned.anonymous.contains(copy))
+    });
+    copies.len()
 }
 
 /// Whether every mount of which `slot` has its own is adopted. A host path counts only if the

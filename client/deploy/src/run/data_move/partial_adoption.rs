@@ -6,8 +6,10 @@
 use api::error::Failure;
 use api::text::some_of;
 
-use super::check;
-use crate::model::{DataMove, ReplicaName, World};
+use super::{check, commit};
+use crate::model::{DataMove, Project, ReplicaName, World};
+use crate::output::all;
+use crate::plan::disposable::Disposal;
 use crate::run::cluster::Cluster;
 use crate::run::data_losses::is_named;
 use crate::run::fleet::Fleet;
@@ -18,6 +20,7 @@ use crate::run::input::UpOptions;
 pub(in crate::run) async fn stop_if_slots_are_lost(
     cluster: &Cluster<'_>,
     fleet: &Fleet,
+    project: &Project,
     world: &World,
     planned: &DataMove,
     options: &UpOptions,
@@ -42,7 +45,11 @@ pub(in crate::run) async fn stop_if_slots_are_lost(
     let message = if options.dry_run {
         format!("the copy on {to} would be adopted, but no replica would start yet")
     } else {
-        record(cluster, world, planned).await?;
+        let disposal = Disposal { project: Some(project), world };
+        all(planned.leftovers.iter().map(|old| fleet.remove(old, disposal, cluster.output)))
+            .await?;
+        commit(cluster, world, planned).await?;
+        cluster.settle().await?;
         format!("the copy on {to} is adopted, but no replica was started yet")
     };
     Err(Failure::new(message)
@@ -52,12 +59,4 @@ pub(in crate::run) async fn stop_if_slots_are_lost(
              --adopt`, and the last adoption starts them all; to give up their data, add `{}`",
             flags.join(" ")
         )))
-}
-
-async fn record(cluster: &Cluster<'_>, world: &World, planned: &DataMove) -> Result<(), Failure> {
-    cluster.record_moves(&world.moves).await?;
-    for name in planned.records.keys() {
-        cluster.record(&world.deployments[name]).await?;
-    }
-    cluster.settle().await
 }
