@@ -40,6 +40,8 @@ pub(crate) struct DataMove {
     pub(crate) adopted: BTreeSet<String>,
     /// The slots that stay lost although others are adopted, by the key of their service.
     pub(crate) lost_slots: BTreeMap<String, BTreeSet<u32>>,
+    /// The keys of the services whose replicas have all their named volumes and host paths again.
+    pub(crate) restored: BTreeSet<String>,
     /// The losses that an adoption adds to those of the plan, by the key of their service.
     pub(crate) data_losses: BTreeMap<String, Vec<String>>,
     /// The volumes and paths that stay behind.

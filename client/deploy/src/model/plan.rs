@@ -61,6 +61,8 @@ pub(crate) struct Plan {
     pub(crate) warnings: Vec<String>,
     /// How each service would start without data that it is known to have. The run is refused.
     pub(crate) data_losses: BTreeMap<String, Vec<String>>,
+    /// Those of the `data_losses` that ask for a backup because a node was removed.
+    pub(crate) removed_node_losses: BTreeMap<String, BTreeSet<String>>,
     /// Settings of the files that existing volumes cannot get. The run is refused.
     pub(crate) volume_conflicts: Vec<String>,
 }
@@ -70,6 +72,14 @@ impl Plan {
         for loss in losses {
             self.data_losses.entry(key.to_owned()).or_default().push(loss);
         }
+    }
+
+    /// Drops the losses that ask for a backup of the service `key`, and keeps its other ones.
+    pub(crate) fn drop_removed_node_losses(&mut self, key: &str) {
+        let Some(dropped) = self.removed_node_losses.remove(key) else { return };
+        let mut losses = self.data_losses.remove(key).unwrap_or_default();
+        losses.retain(|loss| !dropped.contains(loss));
+        self.add_data_losses(key, losses);
     }
 }
 

@@ -24,7 +24,7 @@ use crate::model::{
     ServiceName, Source, World,
 };
 use crate::render::mount_label::MountLabel;
-use crate::templates::swarm::names_task;
+use crate::templates::swarm::{names_task, slot_sources};
 
 /// Plans the move of sealed services, and changes `world` to its result. Returns `None` if the data
 /// is on the new node already.
@@ -78,6 +78,9 @@ pub(crate) fn plan(
             let recovery = Recovery::assess(&of, &planned, group.named_slot);
             if recovery.is_partial() {
                 planned.lost_slots.insert(key.clone(), recovery.lost_slots.clone());
+            }
+            if recovery.has_named_data {
+                planned.restored.insert(key.clone());
             }
             planned.data_losses.insert(key.clone(), recovery.anonymous_losses.clone());
             recoveries.insert(String::from(ServiceName::new(key)), recovery);
@@ -324,8 +327,13 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
 /// several, that is the `subject`, or else the last one that a move has left.
 fn adopt_anonymous(planned: &mut DataMove, of: &Observed<'_>, subject: &str) {
     let PendingMove { from, to, .. } = planned.route.clone();
+    // An anonymous volume records no slot, so an old one may be that of a slot that stays away.
+    let may_adopt_old = slot_sources(of.service).next().is_none() || adopts_old_slot(planned, of);
+    let is_eligible =
+        |name: &str| may_adopt_old || name == subject || !of.world.is_stale(&to, name);
     for target in of.service.anonymous_targets() {
-        let copies = of.world.adoptable(of.key, &to).filter(|copy| copy.target == *target);
+        let copies = of.world.adoptable(of.key, &to);
+        let copies = copies.filter(|copy| copy.target == *target && is_eligible(&copy.name));
         let Some(copy) = copies.max_by_key(|copy| copy.name == subject) else { continue };
         let is_filled = planned
             .anonymous
@@ -337,6 +345,17 @@ fn adopt_anonymous(planned: &mut DataMove, of: &Observed<'_>, subject: &str) {
             planned.anonymous.push(copy.clone());
         }
     }
+}
+
+/// Whether a slot's own volume or path is adopted on a node that the slot has moved away from.
+fn adopts_old_slot(planned: &DataMove, of: &Observed<'_>) -> bool {
+    let to = planned.route.to.as_str();
+    let is_own = |mount: &&Mount| slot_sources(of.service).any(|own| *own == mount.source);
+    of.service.data_mounts().filter(is_own).any(|mount| {
+        let mut names =
+            possible_slots(of).into_iter().filter_map(|slot| source(of, mount, to, slot));
+        names.any(|name| planned.adopted.contains(&name) && of.world.is_old(to, &name))
+    })
 }
 
 fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failure> {

@@ -35,7 +35,10 @@ pub(super) fn report(
     if of.service.deploy.global {
         losses.extend(abandoned_by_global(of, replicas, planned, &known));
     } else {
-        losses.extend(arrivals.iter().filter_map(|new| removed_node(of, new, &known)));
+        for loss in arrivals.iter().filter_map(|new| removed_node(of, new, &known)) {
+            plan.removed_node_losses.entry(of.key.to_owned()).or_default().insert(loss.clone());
+            losses.insert(loss);
+        }
     }
     if losses.is_empty() {
         warnings.extend(remaining_copies(of, replicas));

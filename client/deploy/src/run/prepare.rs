@@ -290,6 +290,10 @@ impl Prepared {
         }
         seeds.describe(&mut plan);
         image_volumes.describe(&mut plan);
+        // The record keeps its `lost_data` while only anonymous volumes are missing.
+        for key in data_move.iter().flat_map(|planned| &planned.restored) {
+            plan.drop_removed_node_losses(key);
+        }
         for (key, losses) in data_move.iter().flat_map(|planned| &planned.data_losses) {
             plan.add_data_losses(key, losses.iter().cloned());
         }

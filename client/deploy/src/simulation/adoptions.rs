@@ -191,6 +191,42 @@ fn an_adoption_leaves_the_old_copy_of_another_slot_marked() {
 }
 
 #[test]
+fn a_slot_does_not_adopt_the_old_anonymous_volume_of_another() {
+    with_paused_clock(async {
+        let file = database_with(&["data", "anonymous"], 3);
+        let state = after_losing(&[], &file).await;
+        let mut state = succeeds(&state, Command::MoveData("db.3", "h4"), &file).await.state;
+        remove(&mut state, "h2");
+        restore(&mut state, "h3", &["shop_data-2"]);
+        let old_copies = state.records().moves.old["h3"].clone();
+        assert_eq!(old_copies.len(), 2, "{old_copies:?}");
+
+        let adopt = Command::AdoptData("db.2", "h3");
+        let phrases = ["/anonymous starts empty on h3", "--start-empty db"];
+        let mut refused = fails(&state, adopt, &file, &phrases).await;
+        assert_eq!(refused.state.starts(), state.starts());
+
+        refused.state.start_empty.insert("db".into());
+        let state =
+            completes(&refused.state, adopt, &file, &["1 on h1", "2 on h3", "3 on h4"]).await;
+        assert_eq!(state.records().moves.old["h3"], old_copies);
+    });
+}
+
+#[test]
+fn a_lost_anonymous_volume_does_not_ask_for_a_backup_of_the_adopted_data() {
+    with_paused_clock(async {
+        let file = database_with(&["data", "anonymous"], 3);
+        let mut state = after_losing(&["h2"], &file).await;
+        restore(&mut state, "h4", &["shop_data-2"]);
+        let adopt = Command::AdoptData("db.2", "h4");
+        let refused = fails(&state, adopt, &file, &["/anonymous starts empty on h4"]).await;
+        assert!(!refused.output.contains("from a backup"), "{}", refused.output);
+        fails(&refused.state, Command::Save, &file, &["from a backup"]).await;
+    });
+}
+
+#[test]
 fn a_dry_run_records_no_adoption() {
     with_paused_clock(async {
         let file = database_with(&["data"], 3);

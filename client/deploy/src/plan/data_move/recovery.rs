@@ -20,7 +20,7 @@ pub(super) struct Recovery {
     /// The slots with data of their own that still have no copy.
     pub(super) lost_slots: BTreeSet<u32>,
     /// Whether every replica has its named volumes and host paths.
-    has_named_data: bool,
+    pub(super) has_named_data: bool,
     /// A description of each anonymous volume that an adopted replica lacks. These keep no slot
     /// lost, so that all named copies can be adopted before `--start-empty` gives up the rest.
     pub(super) anonymous_losses: Vec<String>,
@@ -94,7 +94,8 @@ fn anonymous_losses(of: &Observed<'_>, planned: &DataMove, nodes: &[&str]) -> Ve
             if count_anonymous_copies(of, planned, node, &mount.target) < replicas {
                 losses.push(format!(
                     "{mount} starts empty on {node}, which has no copy of it; if `overlayd volume \
-                     ls` shows an old copy, adopt the replica on that node; {PORTABLE_HINT}"
+                     ls` shows an old copy from the same replica, adopt the replica on that node; \
+                     {PORTABLE_HINT}"
                 ));
             }
         }
