@@ -136,15 +136,10 @@ impl<'a> Run<'a> {
 
     /// Removes a container. A project with releases keeps its log, unless the disk is full.
     pub(super) async fn remove(&self, container: &Container) -> Result<(), Failure> {
-        // A new replica is known only as it was before its start.
-        let has_log = container.state != State::Created || !container.is_standby();
         if let Some(definitions) = &self.definitions
             && self.prepared.saves
-            && has_log
-            && let Err(failure) =
-                self.host(container)?.save_log(container, &definitions.run_id).await
         {
-            self.output.notice(&failure.to_string());
+            self.prepared.fleet.save_log(container, &definitions.run_id, self.output).await?;
         }
         let Prepared { project, world, image_volumes, .. } = self.prepared;
         let host = self.host(container)?;

@@ -97,6 +97,11 @@ pub(super) struct Definitions<'a> {
     switchover: Switchover,
 }
 
+/// An ID that distinguishes the containers and the saved logs of one run from those of others.
+pub(super) fn new_run_id() -> String {
+    digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned()
+}
+
 impl<'a> Definitions<'a> {
     pub(super) fn new(
         cluster: &'a Cluster<'a>,
@@ -107,7 +112,6 @@ impl<'a> Definitions<'a> {
         let saved = without_leftovers(saved);
         let wanted = by_name(&request.services);
         let moves = InterruptedMoves::new(&live);
-        let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
         Self {
             cluster,
             request,
@@ -115,7 +119,7 @@ impl<'a> Definitions<'a> {
             wanted,
             live: Mutex::new(live),
             has_changed: Cell::new(false),
-            run_id,
+            run_id: new_run_id(),
             is_rolling_back: Cell::new(false),
             has_written: Cell::new(false),
             last_recorded: RefCell::default(),

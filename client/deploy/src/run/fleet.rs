@@ -19,7 +19,7 @@ use crate::concurrent::join_all;
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
-use crate::model::{Absence, Container, Inventory, Node, ServiceName, World};
+use crate::model::{Absence, Container, Inventory, Node, ServiceName, State, World};
 use crate::output::{Output, all, combine, wrap};
 use crate::plan::disposable::Disposal;
 use crate::plan::pending_move::follow_pending;
@@ -269,6 +269,22 @@ impl Fleet {
         let mut hosts: Vec<_> = self.hosts.iter().collect();
         hosts.sort_by_key(|host| Some(&host.name) != local);
         hosts
+    }
+
+    /// Saves the log of a container that the run `run_id` is about to remove. A failed write, as on
+    /// a full disk, is only a notice.
+    pub(super) async fn save_log(
+        &self,
+        old: &Container,
+        run_id: &str,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        // A new replica is known only as it was before its start.
+        let has_log = old.state != State::Created || !old.is_standby();
+        if has_log && let Err(failure) = self.host(&old.node)?.save_log(old, run_id).await {
+            output.notice(&failure.to_string());
+        }
+        Ok(())
     }
 
     /// Stops and removes a container, with its disposable anonymous volumes.

@@ -12,6 +12,7 @@ use crate::output::all;
 use crate::plan::disposable::Disposal;
 use crate::run::cluster::Cluster;
 use crate::run::data_losses::is_named;
+use crate::run::definitions::new_run_id;
 use crate::run::fleet::Fleet;
 use crate::run::input::UpOptions;
 
@@ -45,6 +46,10 @@ pub(in crate::run) async fn stop_if_slots_are_lost(
     let message = if options.dry_run {
         format!("the copy on {to} would be adopted, but no replica would start yet")
     } else {
+        // A move replays a release, so the project keeps logs.
+        let run_id = new_run_id();
+        all(planned.leftovers.iter().map(|old| fleet.save_log(old, &run_id, cluster.output)))
+            .await?;
         let disposal = Disposal { project: Some(project), world };
         all(planned.leftovers.iter().map(|old| fleet.remove(old, disposal, cluster.output)))
             .await?;
