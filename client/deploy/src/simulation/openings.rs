@@ -228,6 +228,17 @@ fn without_prune_only_the_same_image_counts_as_a_rename() {
 }
 
 #[test]
+fn without_prune_two_default_image_names_count_as_a_rename() {
+    with_paused_clock(async {
+        // The model cannot build, so the files state the names that Compose gives built images.
+        let built = with(on(&["a"]), "image", json!("shop-web"));
+        let state = deployed(isolating(built, "a"), Vec::new()).await;
+        fails(&state, Command::Up, &unpruned("site", "shop-site"), &["in place of web"]).await;
+        succeeds(&state, Command::Up, &unpruned("docs", "docs")).await;
+    });
+}
+
+#[test]
 fn a_policy_for_a_compose_label_can_be_repeated_on_the_new_network() {
     with_paused_clock(async {
         for target in ["com.docker.compose.service=web", "com.docker.compose.project=shop"] {

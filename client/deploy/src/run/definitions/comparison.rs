@@ -47,7 +47,8 @@ impl Comparison {
     }
 
     /// Whether a deployment may be renaming `old` to `new`. Unless it prunes, `old` stays, so only
-    /// a common image suggests that. The plan refuses a takeover of its data separately.
+    /// a common image suggests that, or two images with the default names of built ones. The plan
+    /// refuses a takeover of its data separately.
     pub(in crate::run) fn may_rename(
         project: &Project,
         world: &World,
@@ -60,10 +61,15 @@ impl Comparison {
         }
         let added = project.services.values().find(|service| service.key.eq_ignore_ascii_case(new));
         let Some(added) = added else { return false };
+        let has_default_name = |image: &str, key: &str| {
+            repository(image).eq_ignore_ascii_case(&format!("{}-{key}", project.name))
+        };
         world.all_containers().any(|container| {
             let image = container.label(IMAGE_LABEL).unwrap_or(&container.snapshot.config.image);
-            container.service.eq_ignore_ascii_case(old)
-                && repository(image) == repository(&added.image)
+            let is_same_image = repository(image) == repository(&added.image);
+            let are_both_built =
+                has_default_name(image, old) && has_default_name(&added.image, new);
+            container.service.eq_ignore_ascii_case(old) && (is_same_image || are_both_built)
         })
     }
 }
