@@ -68,7 +68,8 @@ pub(super) fn prepare_with(names: &Names, files: Option<&ResolverFiles>) -> Resu
         files.map_or_else(|| resolv_conf(hosts, names), ResolverFiles::resolv_conf)
     })?;
     if let Some((files, target)) = files.zip(fs::canonicalize(HOSTS).ok()) {
-        replace(&target, |_| files.hosts_file())?;
+        place_file(&target, &files.hosts_file())
+            .map_err(|source| MountError::Place { path: target, source })?;
     }
 
     // Mask the host's resolver sockets. The C library queries these Unix sockets before DNS, and a
