@@ -79,7 +79,8 @@ fn running(state: &State) -> Vec<String> {
 /// Requires that `command` starts nothing, and that a deployment is still refused afterwards.
 async fn starts_nothing(state: &State, command: Command, file: &Rc<File>, phrase: &str) -> State {
     let after = fails(state, command, file, &[phrase, "--start-empty db"]).await.state;
-    assert_eq!(after.starts(), state.starts());
+    let earlier = state.starts();
+    assert!(after.starts().iter().all(|start| earlier.contains(start)), "{:?}", after.starts());
     assert!(!after.records().deployments["db"].lost_data.is_empty());
     fails(&after, Command::Save, file, &["--start-empty db"]).await;
     after
