@@ -57,6 +57,9 @@ echo "property tests use PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
 export GOGC=${GOGC:-400}
 # Polling creates many errors, and each would capture a backtrace.
 export RUST_LIB_BACKTRACE=${RUST_LIB_BACKTRACE:-0}
+# cargo gives the tests a library path that they do not need. Every program that they start would search it for each of its libraries.
+host=$(rustc --print host-tuple | tr '[:lower:].-' '[:upper:]__')
+export "CARGO_TARGET_${host}_RUNNER=env -u LD_LIBRARY_PATH"
 # Tests wait about half of the time. More at once would only slow the agents down.
 threads=$(($(nproc) * 2))
 
