@@ -14,7 +14,8 @@ use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("fast_path_hosts::without_offloads_and_without_bpf", 2, restricted),
+        Scenario::new("fast_path_hosts::without_offloads_and_without_bpf", 2, restricted)
+            .full_tier(),
         Scenario::new(VIRTIO, 2, virtio).needs(&[Feature::OVERLAY, &[Feature::Virtio]].concat()),
     ]
 }

@@ -21,7 +21,8 @@ use sockets::{End, Route, Station, TCP, TEXT};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let mut all = vec![
-        Scenario::new("fast_path_routed::skips_routers_and_keeps_their_rules", 2, every_path),
+        Scenario::new("fast_path_routed::skips_routers_and_keeps_their_rules", 2, every_path)
+            .full_tier(),
         Scenario::new(
             "fast_path_routed::survives_a_crash_and_the_end_of_isolation_without_offloads",
             2,

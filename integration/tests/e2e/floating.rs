@@ -10,7 +10,7 @@ use crate::physical::in_sync;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("floating::reserved_address_moves_between_hosts", 2, moves),
+        Scenario::new("floating::reserved_address_moves_between_hosts", 2, moves).full_tier(),
         Scenario::new("floating::docker_container_can_add_only_a_reserved_address", 1, docker)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),

@@ -28,7 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     };
     let with = |features: &[Feature]| [Feature::SERVICES, features].concat();
     vec![
-        scenario("hub::one_setting_connects_hosts_behind_nat", 3, one_setting),
+        scenario("hub::one_setting_connects_hosts_behind_nat", 3, one_setting).full_tier(),
         scenario("hub::a_second_hub_takes_over", 4, takeover::in_userspace).full_tier(),
         Scenario::new(takeover::WITH_KERNEL, 4, takeover::with_kernel)
             .needs(&with(&[Feature::Wireguard]))

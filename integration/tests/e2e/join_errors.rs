@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier(),
         Scenario::new("join_errors::an_approval_rejected_timed_out_or_mistyped", 2, no_approval)
             .full_tier(),
-        Scenario::new("join_errors::joining_twice", 3, joining_twice),
+        Scenario::new("join_errors::joining_twice", 3, joining_twice).full_tier(),
     ]
 }
 

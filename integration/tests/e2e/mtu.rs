@@ -13,6 +13,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("mtu::every_size_passes_while_the_path_changes", 2, changing_path)
+            .full_tier()
             .needs(Feature::SERVICES),
         Scenario::new("mtu::a_1280_byte_ipv6_underlay_works", 2, narrow_ipv6_underlay)
             .needs(Feature::SERVICES),

@@ -10,7 +10,8 @@ use crate::fast_path_routed::routers;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("multicast::programs_on_two_hosts_find_each_other", 2, find_each_other),
-        Scenario::new("multicast::a_router_does_not_become_a_remote_gateway", 2, own_gateway),
+        Scenario::new("multicast::a_router_does_not_become_a_remote_gateway", 2, own_gateway)
+            .full_tier(),
     ]
 }
 

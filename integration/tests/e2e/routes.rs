@@ -10,7 +10,8 @@ use crate::physical::in_sync;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("routes::a_network_reaches_a_subnet_behind_an_endpoint", 3, by_an_endpoint),
+        Scenario::new("routes::a_network_reaches_a_subnet_behind_an_endpoint", 3, by_an_endpoint)
+            .full_tier(),
         Scenario::new("routes::a_network_leaves_by_one_host", 3, egress).full_tier(),
         Scenario::new("routes::containers_on_several_networks_have_them_too", 1, containers)
             .full_tier()

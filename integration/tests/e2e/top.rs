@@ -10,7 +10,8 @@ use crate::drain::{FILE, Shop};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("top::connections_and_bytes_of_every_backend_are_counted", 3, counted),
+        Scenario::new("top::connections_and_bytes_of_every_backend_are_counted", 3, counted)
+            .full_tier(),
         Scenario::new("top::refreshes_on_a_terminal_until_stopped", 1, on_a_terminal).full_tier(),
     ]
 }
