@@ -22,7 +22,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("an_edit_keeps_the_addresses_of_listed_names", 1, changes::shared_addresses),
         scenario("every_address_of_an_answer_is_reached", 1, entries::large_answers),
         scenario("a_learned_list_covers_srv_and_txt_lookups", 1, entries::learned_lookups),
-        scenario("containers_outlive_their_service", 2, retained::removal_and_move).full_tier(),
+        scenario("containers_outlive_their_service", 2, retained::removal_and_move),
         scenario("lists_of_networks_services_and_policies_add_up", 1, entries::origins),
         scenario("the_host_external_services_and_routes", 2, paths::host_services_and_routes),
         scenario("an_egress_host_is_no_bypass", 2, paths::egress_host),
@@ -30,16 +30,12 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("connections_survive_eviction_and_restarts", 2, changes::survival),
         scenario("a_reused_address_inherits_nothing", 1, changes::reused_address),
         scenario("fresh_names_work_while_the_network_changes", 1, fresh_names::while_reconciling),
-        scenario("a_restart_does_not_lift_a_retained_list", 1, retained::crash_loop)
-            .full_tier()
-            .needs(&docker),
+        scenario("a_restart_does_not_lift_a_retained_list", 1, retained::crash_loop).needs(&docker),
         full("fresh_names_work_without_the_agent", 1, fresh_names::without_the_agent),
         scenario("deleted_tables_are_restored", 1, changes::deleted_tables),
-        scenario("an_unwritable_table_is_reported", 1, changes::unwritable_table).full_tier(),
+        scenario("an_unwritable_table_is_reported", 1, changes::unwritable_table),
         scenario("compose_from_the_first_packet", 1, containers::first_packet).needs(&docker),
-        scenario("docker_network_connect_and_resolver", 1, containers::connect)
-            .full_tier()
-            .needs(&docker),
+        scenario("docker_network_connect_and_resolver", 1, containers::connect).needs(&docker),
     ];
     let on_both_paths = [
         scenario("replies_and_container_traffic_pass", 2, paths::replies),

@@ -12,7 +12,7 @@ use crate::traffic::one_on_each_host;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("dead_hosts::their_names_can_be_reused", 3, names).full_tier(),
+        Scenario::new("dead_hosts::their_names_can_be_reused", 3, names),
         Scenario::new("dead_hosts::a_name_is_free_once_dns_drops_it", 3, dropped_names),
         Scenario::new("dead_hosts::their_addresses_come_back", 3, addresses),
         Scenario::new("dead_hosts::a_service_survives_every_owner_of_its_address", 3, service)

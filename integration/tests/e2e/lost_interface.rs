@@ -19,7 +19,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         .full_tier()
         .needs(&needs),
         Scenario::new("lost_interface::a_managed_interface_is_restored_or_withdrawn", 2, managed)
-            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }
