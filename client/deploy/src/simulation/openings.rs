@@ -12,6 +12,7 @@ use super::quorum::killed_after;
 use super::stacks::{on_networks, service, web, with};
 use super::state::State;
 use super::with_paused_clock;
+use crate::model::IMAGE_LABEL;
 
 fn on(networks: &[&str]) -> Value {
     on_networks(web("one"), networks)
@@ -230,9 +231,11 @@ fn without_prune_only_the_same_image_counts_as_a_rename() {
 #[test]
 fn without_prune_two_default_image_names_count_as_a_rename() {
     with_paused_clock(async {
-        // The model cannot build, so the files state the names that Compose gives built images.
-        let built = with(on(&["a"]), "image", json!("shop-web"));
-        let state = deployed(isolating(built, "a"), Vec::new()).await;
+        // The model has one image, so a label states the name that Compose gives a built one.
+        let mut state = deployed(isolating(on(&["a"]), "a"), Vec::new()).await;
+        for container in state.hosts.values_mut().flat_map(|docker| &mut docker.containers) {
+            Rc::make_mut(&mut container.spec).labels.insert(IMAGE_LABEL.into(), "shop-web".into());
+        }
         fails(&state, Command::Up, &unpruned("site", "shop-site"), &["in place of web"]).await;
         succeeds(&state, Command::Up, &unpruned("docs", "docs")).await;
     });
