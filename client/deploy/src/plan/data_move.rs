@@ -9,6 +9,7 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, escape_untrusted};
+use api::text::some_of;
 use api::types::{PendingMove, UnclaimedVolume};
 
 use self::members::MovingGroup;
@@ -72,7 +73,7 @@ pub(crate) fn plan(
         add_named(&mut planned, &of, only_slot, options)?;
         add_containers(&mut planned, &of)?;
         if options.adopts {
-            adopt_anonymous(&mut planned, &of, &options.subject);
+            adopt_anonymous(&mut planned, &of, &options.subject)?;
         }
         if from == to {
             let recovery = Recovery::assess(&of, &planned, group.named_slot);
@@ -325,26 +326,45 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
 
 /// Adopts an anonymous volume on the new node for each path whose current data is lost. Among
 /// several, that is the `subject`, or else the last one that a move has left.
-fn adopt_anonymous(planned: &mut DataMove, of: &Observed<'_>, subject: &str) {
+fn adopt_anonymous(
+    planned: &mut DataMove,
+    of: &Observed<'_>,
+    subject: &str,
+) -> Result<(), Failure> {
     let PendingMove { from, to, .. } = planned.route.clone();
     // An anonymous volume records no slot, so an old one may be that of a slot that stays away.
-    let may_adopt_old = slot_sources(of.service).next().is_none() || adopts_old_slot(planned, of);
-    let is_eligible =
-        |name: &str| may_adopt_old || name == subject || !of.world.is_stale(&to, name);
+    let has_slot_data = slot_sources(of.service).next().is_some();
+    let may_adopt_old = !has_slot_data || adopts_old_slot(planned, of);
+    let is_unconfirmed = |name: &str| name != subject && of.world.is_stale(&to, name);
     for target in of.service.anonymous_targets() {
         let copies = of.world.adoptable(of.key, &to);
-        let copies = copies.filter(|copy| copy.target == *target && is_eligible(&copy.name));
-        let Some(copy) = copies.max_by_key(|copy| copy.name == subject) else { continue };
+        let mut copies = Vec::from_iter(copies.filter(|copy| copy.target == *target));
+        copies.retain(|copy| may_adopt_old || !is_unconfirmed(&copy.name));
+        let Some(&copy) = copies.iter().max_by_key(|copy| copy.name == subject) else { continue };
         let is_filled = planned
             .anonymous
             .iter()
             .any(|volume| volume.service == copy.service && volume.target == *target);
         let has_original = from != to && of.has_volume(&from, &copy.name);
-        if !is_filled && !has_original && !of.service.deploy.is_portable(target) {
-            planned.adopted.insert(copy.name.clone());
-            planned.anonymous.push(copy.clone());
+        if is_filled || has_original || of.service.deploy.is_portable(target) {
+            continue;
         }
+        if has_slot_data && copies.len() > 1 && is_unconfirmed(&copy.name) {
+            let names = Vec::from_iter(copies.iter().map(|copy| escape_untrusted(&copy.name)));
+            return Err(Failure::new(format!(
+                "cannot tell which old copy of {} on {to} is this slot's",
+                escape_untrusted(target)
+            ))
+            .because_of(format!(
+                "an anonymous volume records no slot, and {to} has {}",
+                some_of(&names)
+            ))
+            .hint("back up the other copies, delete them with `docker volume rm`, and try again"));
+        }
+        planned.adopted.insert(copy.name.clone());
+        planned.anonymous.push(copy.clone());
     }
+    Ok(())
 }
 
 /// Whether a slot's own volume or path is adopted on a node that the slot has moved away from.

@@ -215,6 +215,26 @@ fn a_slot_does_not_adopt_the_old_anonymous_volume_of_another() {
 }
 
 #[test]
+fn an_adoption_does_not_guess_between_the_old_anonymous_volumes_of_two_slots() {
+    with_paused_clock(async {
+        let file = database_with(&["data", "anonymous"], 3);
+        let mut state = after_losing(&[], &file).await;
+        let mut old_copies = Vec::new();
+        for (replica, node) in [("db.3", "h4"), ("db.2", "h3"), ("db.2", "h5")] {
+            state = succeeds(&state, Command::MoveData(replica, node), &file).await.state;
+            old_copies.push(state.records().moves.old["h3"].clone());
+        }
+        remove(&mut state, "h4");
+
+        let adopt = Command::AdoptData("db.3", "h3");
+        let refused = fails(&state, adopt, &file, &["which old copy of /anonymous"]).await;
+        assert_eq!(refused.state.starts(), state.starts());
+        state.docker("h3").volumes.retain(|name| old_copies[0].contains(name));
+        completes(&state, adopt, &file, &["1 on h1", "2 on h5", "3 on h3"]).await;
+    });
+}
+
+#[test]
 fn a_lost_anonymous_volume_does_not_ask_for_a_backup_of_the_adopted_data() {
     with_paused_clock(async {
         let file = database_with(&["data", "anonymous"], 3);
