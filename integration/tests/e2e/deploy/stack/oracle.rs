@@ -8,6 +8,7 @@
 //! | `# arguments: TEXT` | Replaces `-c FILE` in the command line, which a shell runs |
 //! | `# both: FACT` | Both tools give this fact, which shows that the file exercises its rule |
 //! | `# swarm: FACT`, `# overlayd: FACT` | A difference that the migration guide lists |
+//! | `# swarm sometimes: FACT` | Swarm gives some of these facts, which differ between its runs |
 //! | `# both refuse: TEXT` | Both tools fail, and their errors contain the text |
 //! | `# overlayd refuses: TEXT` | Only overlayd fails, as the migration guide says |
 
@@ -136,12 +137,14 @@ impl Rule {
 
         let expected = facts::for_stack(swarm, &self.name)?;
         let stated = &self.comments("both") | &self.comments("swarm");
-        ensure!(!stated.is_empty(), "the file states no fact");
+        let varying = &self.comments("swarm sometimes") & &expected;
+        ensure!(!stated.is_empty() || !varying.is_empty(), "no fact is stated of {expected:#?}");
         let missing = &stated - &expected;
         ensure!(missing.is_empty(), "Swarm lacks {missing:#?} in {expected:#?}");
 
         by_overlayd.ok()?;
-        let expected = &(&expected - &self.comments("swarm")) | &self.comments("overlayd");
+        let swarm_only = &self.comments("swarm") | &varying;
+        let expected = &(&expected - &swarm_only) | &self.comments("overlayd");
         let found = facts::for_stack(overlayd, &self.name)?;
         let (missing, extra) = (&expected - &found, &found - &expected);
         ensure!(found == expected, "overlayd lacks {missing:#?} and adds {extra:#?}");

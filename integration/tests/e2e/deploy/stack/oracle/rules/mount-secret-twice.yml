@@ -1,7 +1,10 @@
-# Swarm gives all mounts of a secret the mode of the last. overlayd gives each its own.
-# both: app mount /run/secrets/second ro 400 0:0 pa$word|
-# swarm: app mount /run/secrets/password ro 400 0:0 pa$word|
+# Swarm gives all mounts of a secret the mode of one of them, which Docker's CLI picks at random. overlayd gives each its own.
+# swarm sometimes: app mount /run/secrets/password ro 400 0:0 pa$word|
+# swarm sometimes: app mount /run/secrets/second ro 400 0:0 pa$word|
+# swarm sometimes: app mount /run/secrets/password ro 444 0:0 pa$word|
+# swarm sometimes: app mount /run/secrets/second ro 444 0:0 pa$word|
 # overlayd: app mount /run/secrets/password ro 444 0:0 pa$word|
+# overlayd: app mount /run/secrets/second ro 400 0:0 pa$word|
 version: "3.9"
 services:
   app:
