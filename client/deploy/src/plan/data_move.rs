@@ -325,7 +325,8 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
 }
 
 /// Adopts an anonymous volume on the new node for each path whose current data is lost. Among
-/// several, that is the `subject`, or else the last one that a move has left.
+/// several, that is the `subject`, or else the last one that a move has left. Fails if they may
+/// belong to different slots.
 fn adopt_anonymous(
     planned: &mut DataMove,
     of: &Observed<'_>,
