@@ -72,6 +72,22 @@ pub const ADDRESS_HOLDER: &str = "io.overlayd.address-holder";
 /// The label with a replica's reserved addresses, separated by commas.
 pub const ADDRESSES: &str = "io.overlayd.addresses";
 
+/// The most labels that an endpoint takes from its container.
+pub const MAX_ENDPOINT_LABELS: usize = 32;
+/// The maximum length of such a label's name or value, in bytes.
+pub const MAX_ENDPOINT_LABEL_BYTES: usize = 255;
+
+/// Those `labels` of a container that the agent copies to its endpoints. Policies and selectors see
+/// no others.
+pub fn endpoint_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let is_copied = |name: &str, value: &str| {
+        let is_known = name.starts_with("overlayd.") || name == PROJECT || name == SERVICE;
+        is_known && name.len().max(value.len()) <= MAX_ENDPOINT_LABEL_BYTES
+    };
+    let copied = labels.iter().filter(|(name, value)| is_copied(name, value));
+    copied.take(MAX_ENDPOINT_LABELS).map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
 /// The [`ADDRESSES`] of a container with these labels.
 pub fn reserved_addresses(labels: &BTreeMap<String, String>) -> impl Iterator<Item = IpAddr> {
     let listed = labels.get(ADDRESSES).into_iter().flat_map(|list| list.split(','));

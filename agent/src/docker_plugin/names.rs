@@ -167,18 +167,9 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         aliases.iter().cloned().chain(short).chain(service.clone()).collect();
     let aliases = aliases.iter().filter_map(|alias| resolvable(alias));
     let compose = project.zip(service).map(|(project, service)| format!("{project}_{service}"));
-    let ours = |name: &str| {
-        name.starts_with("overlayd.") || [compose::PROJECT, compose::SERVICE].contains(&name)
-    };
     let body = EndpointBody {
         aliases: aliases.filter(|alias| Some(alias) != name.as_ref()).take(ALIASES).collect(),
-        labels: container
-            .labels
-            .iter()
-            .filter(|(name, value)| ours(name) && name.len().max(value.len()) <= LABEL)
-            .take(LABELS)
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect(),
+        labels: compose::endpoint_labels(&container.labels),
         service: label(SERVICE_LABEL).or(compose).filter(|name| check_service_name(name).is_ok()),
         name,
         ..body.clone()
@@ -216,9 +207,6 @@ const SERVICE_LABEL: &str = "overlayd.service";
 /// The most aliases in a record, apart from a task's name. That many of the longest names fit beside
 /// the labels.
 const ALIASES: usize = 200;
-const LABELS: usize = 32;
-/// The maximum length of a label's name or value, in bytes.
-const LABEL: usize = 255;
 
 #[cfg(test)]
 mod tests {
@@ -418,10 +406,11 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(0, app, "x", "10.0.0.2");
         let mut proxy = container(id, "proxy", &[]);
-        proxy.labels = (0..50).map(|n| (format!("overlayd.{n:0246}"), "v".repeat(LABEL))).collect();
+        let value = "v".repeat(compose::MAX_ENDPOINT_LABEL_BYTES);
+        proxy.labels = (0..50).map(|n| (format!("overlayd.{n:0246}"), value.clone())).collect();
         let aliases = (0..300).map(|n| format!("a{n:049}.a{n:048}.a{n:048}.a{n:048}")).collect();
         let body = named(&cluster.state.endpoints[&id].body, &proxy, &aliases);
-        assert_eq!((body.aliases.len(), body.labels.len()), (200, LABELS));
+        assert_eq!((body.aliases.len(), body.labels.len()), (200, compose::MAX_ENDPOINT_LABELS));
         assert!(body.draft().value.expect("no tombstone").len() < 60 << 10);
     }
 

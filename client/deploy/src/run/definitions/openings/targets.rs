@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::compose::{PROJECT, SERVICE};
+use api::compose::{PROJECT, SERVICE, endpoint_labels};
 use api::types::Endpoint;
 use types::spec::Party;
 
@@ -61,9 +61,7 @@ impl Identity {
         for endpoint in container.snapshot.network_settings.networks.values().flatten() {
             names.extend(endpoint.aliases.iter().cloned());
         }
-        let mut labels = config.labels.clone();
-        labels.retain(|key, _| is_visible(key));
-        Self { service: container.service.clone(), names, labels }
+        Self { service: container.service.clone(), names, labels: endpoint_labels(&config.labels) }
     }
 
     fn for_endpoint(endpoint: Endpoint) -> Option<Self> {
@@ -82,21 +80,12 @@ impl Identity {
     }
 }
 
-/// Whether the agent copies a container's label to its endpoints, where policies see it.
-fn is_visible(label: &str) -> bool {
-    label.starts_with("overlayd.") || label == PROJECT || label == SERVICE
-}
-
 /// The labels that policies see on the containers of a service whose files have the `stated` ones.
 fn visible_labels<'a>(
-    project: &str,
-    service: &str,
+    project: &'a str,
+    service: &'a str,
     stated: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Labels {
-    let visible = stated.filter(|(key, _)| is_visible(key));
-    let mut labels: Labels =
-        visible.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-    labels.insert(PROJECT.to_owned(), project.to_owned());
-    labels.insert(SERVICE.to_owned(), service.to_owned());
-    labels
+    let all = stated.chain([(PROJECT, project), (SERVICE, service)]);
+    endpoint_labels(&all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
 }
