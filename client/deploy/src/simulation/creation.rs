@@ -110,7 +110,7 @@ pub(super) fn remove_anonymous_volumes(docker: &mut Docker, id: &str) {
     }
 }
 
-/// Creates a container with at most one network from a request to Docker's API.
+/// Creates a container from requests to Docker's API. Those after the first connect its networks.
 pub(super) fn recreate(
     name: &str,
     stale: Option<&str>,
@@ -119,7 +119,8 @@ pub(super) fn recreate(
     state: &mut State,
 ) -> Result<(), String> {
     check_networks(networks, call, state)?;
-    let (_, body) = call.input.split_once(' ').ok_or("no request")?;
+    let creation = call.input.lines().next().and_then(|request| request.split_once(' '));
+    let (_, body) = creation.ok_or("no request")?;
     let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
     let settings = &body["HostConfig"];
     let id = state.new_id();
