@@ -11,7 +11,7 @@ use super::observed::{self, Observed};
 use super::replica_slots::ReplicaSlot;
 use super::unclaimed;
 use crate::model::{Container, Mount, Service, Source};
-use crate::templates::swarm::{Task, names_task, slot_sources, with_place};
+use crate::templates::swarm::{Task, names_task, slot_mounts, with_place};
 
 /// The nodes that hold data of a service. `all` has every service of the project.
 pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'a str> {
@@ -214,7 +214,7 @@ pub(super) fn has_volume(of: &Observed<'_>, node: &str) -> bool {
     if unclaimed::replica_count(of, node) > 0 {
         return true;
     }
-    let count = slot_sources(of.service).next().map_or(0, |_| of.service.deploy.replicas);
+    let count = slot_mounts(of.service).next().map_or(0, |_| of.service.deploy.replicas);
     let recorded = of.deployment.into_iter().flat_map(|record| record.slots.keys().copied());
     (1..=count).chain(recorded).map(Some).chain([None]).any(|slot| {
         let task = Task::planned(&of.world.nodes[node], slot);

@@ -25,7 +25,7 @@ use crate::model::{
     ServiceName, Source, World,
 };
 use crate::render::mount_label::MountLabel;
-use crate::templates::swarm::{names_task, slot_sources};
+use crate::templates::swarm::{names_task, slot_mounts};
 
 /// Plans the move of sealed services, and changes `world` to its result. Returns `None` if the data
 /// is on the new node already.
@@ -334,8 +334,10 @@ fn adopt_anonymous(
 ) -> Result<(), Failure> {
     let PendingMove { from, to, .. } = planned.route.clone();
     // An anonymous volume records no slot, so an old one may be that of a slot that stays away.
-    let has_slot_data = slot_sources(of.service).next().is_some();
-    let may_adopt_old = !has_slot_data || adopts_old_slot(planned, of);
+    let has_slot_data = slot_mounts(of.service).next().is_some();
+    let old_sources = old_slot_sources(of, &to);
+    let may_adopt_old = !has_slot_data || !old_sources.is_disjoint(&planned.adopted);
+    let of_other_slots = &old_sources - &planned.adopted;
     let is_unconfirmed = |name: &str| name != subject && of.world.is_stale(&to, name);
     for target in of.service.anonymous_targets() {
         let copies = of.world.adoptable(of.key, &to);
@@ -350,8 +352,10 @@ fn adopt_anonymous(
         if is_filled || has_original || of.service.deploy.is_portable(target) {
             continue;
         }
-        if has_slot_data && copies.len() > 1 && is_unconfirmed(&copy.name) {
-            let names = Vec::from_iter(copies.iter().map(|copy| escape_untrusted(&copy.name)));
+        let is_ambiguous = copies.len() > 1 || !of_other_slots.is_empty();
+        if has_slot_data && is_ambiguous && is_unconfirmed(&copy.name) {
+            let names = of_other_slots.iter().chain(copies.iter().map(|copy| &copy.name));
+            let names = Vec::from_iter(names.map(|name| escape_untrusted(name)));
             return Err(Failure::new(format!(
                 "cannot tell which old copy of {} on {to} is this slot's",
                 escape_untrusted(target)
@@ -360,7 +364,9 @@ fn adopt_anonymous(
                 "an anonymous volume records no slot, and {to} has {}",
                 some_of(&names)
             ))
-            .hint("back up the other copies, delete them with `docker volume rm`, and try again"));
+            .hint(
+                "back up the other slots' old volumes and paths there, delete them, and try again",
+            ));
         }
         planned.adopted.insert(copy.name.clone());
         planned.anonymous.push(copy.clone());
@@ -368,15 +374,15 @@ fn adopt_anonymous(
     Ok(())
 }
 
-/// Whether a slot's own volume or path is adopted on a node that the slot has moved away from.
-fn adopts_old_slot(planned: &DataMove, of: &Observed<'_>) -> bool {
-    let to = planned.route.to.as_str();
-    let is_own = |mount: &&Mount| slot_sources(of.service).any(|own| *own == mount.source);
-    of.service.data_mounts().filter(is_own).any(|mount| {
-        let mut names =
-            possible_slots(of).into_iter().filter_map(|slot| source(of, mount, to, slot));
-        names.any(|name| planned.adopted.contains(&name) && of.world.is_old(to, &name))
-    })
+/// The slots' own volumes and paths that moves have left behind on `node`.
+fn old_slot_sources(of: &Observed<'_>, node: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for mount in slot_mounts(of.service) {
+        let slots = possible_slots(of).into_iter();
+        names.extend(slots.filter_map(|slot| source(of, mount, node, slot)));
+    }
+    names.retain(|name| of.world.is_old(node, name));
+    names
 }
 
 fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failure> {

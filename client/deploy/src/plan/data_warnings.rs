@@ -9,7 +9,7 @@ use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, seniority, slots};
 use crate::model::{Container, Kind, Mount, New, Plan, ReplicaName, ServicePlan, Source, Tasks};
-use crate::templates::swarm::{Task, names_task, slot_sources};
+use crate::templates::swarm::{Task, names_task, slot_mounts};
 
 /// Adds the warnings and the data losses of a service that gets these `replicas`.
 pub(super) fn report(
@@ -213,7 +213,7 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
 
 /// The names of the lost slots that have data of their own. A slot that this run adds had none.
 fn lost_slot_names(of: &Observed<'_>) -> Vec<String> {
-    if slot_sources(of.service).next().is_none() {
+    if slot_mounts(of.service).next().is_none() {
         return Vec::new();
     }
     let ranks = slots::ranks(of);

@@ -6,7 +6,7 @@ use api::text::some_of;
 use super::observed::Observed;
 use super::replica_slots::SlotNodes;
 use crate::model::{New, Plan, Service, ServicePlan, Source, SwarmTask};
-use crate::templates::swarm::{Task, slot_sources};
+use crate::templates::swarm::{Task, slot_mounts};
 
 /// The nodes of Swarm's slots, for as many replicas as the service has.
 pub(super) fn slots<'a>(of: &Observed<'a>) -> SlotNodes<'a> {
@@ -116,7 +116,7 @@ fn has_similar_volume(task: Task<'_>, template: &str) -> bool {
 /// Slots that are given to existing data, although nothing shows which slot has written it.
 fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<Doubt> {
     let service = of.service;
-    let is_guess = |task: &Task<'_>| match (task.slot, slot_sources(service).next()) {
+    let is_guess = |task: &Task<'_>| match (task.slot, slot_mounts(service).next()) {
         (None, _) => false,
         (Some(slot), _) if slots(of).contains_key(&slot) => false,
         (Some(slot), Some(_)) => of.nodes_with_paths(slot).len() > 1,

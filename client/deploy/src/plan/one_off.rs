@@ -13,7 +13,7 @@ use super::observed::{Observed, anonymous_volumes};
 use super::{data, seniority, slots, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
-use crate::templates::swarm::{Task, slot_sources};
+use crate::templates::swarm::{Task, slot_mounts};
 use crate::view;
 
 /// What a one-off container does with a writable mount that a replica writes to as well.
@@ -104,7 +104,7 @@ pub(crate) fn plan<'a>(
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
     let written = Vec::from_iter(service.data_mounts().filter(|mount| is_named(mount)));
     let is_sole_writer = !with_volumes && written.iter().any(|mount| !busy.contains(mount));
-    let has_data = !written.is_empty() || slot_sources(&service).next().is_some();
+    let has_data = !written.is_empty() || slot_mounts(&service).next().is_some();
     let slots = world.deployments.get(key).into_iter().flat_map(|own| &own.slots);
     let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name);
     let recorded = recorded.map(|(slot, _)| *slot).min_by_key(|slot| slot_order(*slot));

@@ -12,7 +12,7 @@ use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, SlotNodes, runs};
 use super::{jobs, migration};
 use crate::model::{Container, PORTABLE_HINT, Source};
-use crate::templates::swarm::{Task, slot_sources};
+use crate::templates::swarm::{Task, slot_mounts};
 
 /// The start of a slot's key in the record's `data_ranks`.
 pub(super) const RANK_PREFIX: char = '#';
@@ -21,7 +21,7 @@ pub(super) const RANK_PREFIX: char = '#';
 /// been in use the longest, and then the lowest.
 pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure> {
     let mut found = migration::slots(of);
-    if slot_sources(of.service).next().is_none() {
+    if slot_mounts(of.service).next().is_none() {
         return Ok(found);
     }
     let labelled = of.containers.iter().filter_map(|container| container.slot);
@@ -76,7 +76,7 @@ pub(super) fn given_up_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) ->
 /// The ranks to record for the slots of `replicas`, if slots have data of their own. A slot that
 /// starts empty ranks last, even if it had data on a node that was removed.
 pub(super) fn next_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMap<String, u32> {
-    if slot_sources(of.service).next().is_none() {
+    if slot_mounts(of.service).next().is_none() {
         return BTreeMap::new();
     }
     let before = ranks(of);
@@ -96,13 +96,13 @@ pub(super) fn next_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTr
 
 fn has_volume(of: &Observed<'_>, slot: u32, node: &str) -> bool {
     let task = Task::planned(&of.world.nodes[node], Some(slot));
-    slot_sources(of.service).any(|source| of.has_source(task, source))
+    slot_mounts(of.service).any(|mount| of.has_source(task, &mount.source))
 }
 
 /// Whether the record of a slot's own data still holds. It lapses once the container and the
 /// volumes have been removed.
 fn may_have_data(of: &Observed<'_>, slot: u32, node: &str) -> bool {
-    slot_sources(of.service).any(|source| !matches!(source, Source::Volume(_)))
+    slot_mounts(of.service).any(|mount| !matches!(mount.source, Source::Volume(_)))
         || of.is_down(node)
         || has_volume(of, slot, node)
         || of
@@ -206,7 +206,7 @@ pub(super) fn assign(
     taken.extend(unseen.map(|(slot, _)| slot));
     // Data may hold the identity that its replica derived from the slot.
     let has_common_data =
-        of.service.data_mounts().next().is_some() && slot_sources(of.service).next().is_none();
+        of.service.data_mounts().next().is_some() && slot_mounts(of.service).next().is_none();
     for replica in replicas.iter_mut().filter(|replica| has_common_data || of.is_down(replica.node))
     {
         let former =
@@ -221,7 +221,7 @@ pub(super) fn assign(
 /// The node of each slot. A slot that is scaled away keeps its entry if it may leave data behind.
 pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMap<u32, String> {
     // A lapsed entry would apply again while its node is down, and displace a slot that has data.
-    let former = recorded(of).filter(|(slot, node)| match slot_sources(of.service).next() {
+    let former = recorded(of).filter(|(slot, node)| match slot_mounts(of.service).next() {
         Some(_) => may_have_data(of, *slot, node),
         None => of.service.data_mounts().next().is_some(),
     });

@@ -9,7 +9,7 @@ use compose::clean_path;
 use super::observed::Observed;
 use super::{data, slots};
 use crate::model::{Mount, Source};
-use crate::templates::swarm::{Task, slot_sources};
+use crate::templates::swarm::{Task, slot_mounts};
 
 /// Excludes the nodes on which the service would mount a stale copy.
 pub(super) fn avoid(mut of: Observed<'_>) -> Observed<'_> {
@@ -30,7 +30,8 @@ fn copies<'a>(of: &Observed<'a>) -> BTreeMap<&'a str, String> {
     let found = of.nodes().filter(is_marked).filter_map(|node| {
         let mut names = possible_slots(of).into_iter().flat_map(|slot| {
             let is_away = slot.is_some_and(|slot| slots::has_data_elsewhere(of, slot, node));
-            let is_own = |mount: &Mount| slot_sources(of.service).any(|own| *own == mount.source);
+            let is_own =
+                |mount: &Mount| slot_mounts(of.service).any(|own| own.source == mount.source);
             let mounts = of.service.data_mounts().filter(move |mount| !(is_away && is_own(mount)));
             mounts.filter_map(move |mount| source(of, mount, node, slot))
         });

@@ -10,7 +10,7 @@ use crate::host::Host;
 use crate::host::operation::HostOperation;
 use crate::model::{Capacity, Project, Resources, Scope, Service, Source, World};
 use crate::output::all;
-use crate::templates::swarm::{Task, instance, names_task, slot_sources};
+use crate::templates::swarm::{Task, instance, names_task, slot_mounts};
 use crate::view::{self, Mount};
 
 /// The first line of [`HostOperation::ReadCapacity`], from `docker info`.
@@ -57,8 +57,8 @@ async fn read(host: &Host, project: &Project, world: &World) -> io::Result<Capac
         if host.check_mounts(&instance(&with_common_mounts(service), task(None))).await.is_err() {
             capacity.unsuited.insert(key.clone());
         }
-        let path = slot_sources(service).find(|source| matches!(source, Source::Absolute(_)));
-        let Some(path) = path.and_then(Source::name) else { continue };
+        let bind = slot_mounts(service).find(|mount| matches!(mount.source, Source::Absolute(_)));
+        let Some(path) = bind.and_then(|mount| mount.source.name()) else { continue };
         let record = world.deployments.get(key);
         let is_new = |slot: &u32| record.is_none_or(|record| !record.slots.contains_key(slot));
         for slot in (1..=service.deploy.replicas).filter(is_new) {

@@ -229,6 +229,14 @@ fn an_adoption_does_not_guess_between_the_old_anonymous_volumes_of_two_slots() {
         let adopt = Command::AdoptData("db.3", "h3");
         let refused = fails(&state, adopt, &file, &["which old copy of /anonymous"]).await;
         assert_eq!(refused.state.starts(), state.starts());
+
+        // The only anonymous copy that is left is the other slot's.
+        let mut without_own = state.clone();
+        let is_own_anonymous =
+            |name: &String| old_copies[0].contains(name) && name != "shop_data-3";
+        without_own.docker("h3").volumes.retain(|name| !is_own_anonymous(name));
+        fails(&without_own, adopt, &file, &["which old copy of /anonymous", "shop_data-2"]).await;
+
         state.docker("h3").volumes.retain(|name| old_copies[0].contains(name));
         completes(&state, adopt, &file, &["1 on h1", "2 on h5", "3 on h3"]).await;
     });

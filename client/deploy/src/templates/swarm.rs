@@ -10,7 +10,7 @@ use api::error::{Failure, escape_untrusted};
 use serde_json::Value;
 
 use super::syntax::{Part, escape, parse};
-use crate::model::{Node, Service, Source, digest};
+use crate::model::{self, Node, Service, Source, digest};
 use crate::view::{self, Mount, MountKind};
 
 /// The label that holds a service's name in Swarm, `STACK_KEY`.
@@ -120,10 +120,10 @@ pub(crate) fn instance<'a>(service: &'a Service, task: Task<'_>) -> Cow<'a, Serv
     Cow::Owned(instance)
 }
 
-/// The sources of which each slot has its own, on one host.
-pub(crate) fn slot_sources(service: &Service) -> impl Iterator<Item = &Source> {
-    let sources = service.data_mounts().filter(|_| service.has_slots()).map(|mount| &mount.source);
-    sources.filter(|source| source.name().is_some_and(|name| name.contains(SLOT)))
+/// The mounts for which each slot has its own source, on one host.
+pub(crate) fn slot_mounts(service: &Service) -> impl Iterator<Item = &model::Mount> {
+    let mounts = service.data_mounts().filter(|_| service.has_slots());
+    mounts.filter(|mount| mount.source.name().is_some_and(|name| name.contains(SLOT)))
 }
 
 /// Whether a resolved template differs between the containers of one host.

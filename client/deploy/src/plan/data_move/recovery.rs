@@ -11,7 +11,7 @@ use crate::model::{DataMove, Kind, Mount, PORTABLE_HINT, Source};
 use crate::plan::observed::Observed;
 use crate::plan::slots;
 use crate::plan::stale_data::source;
-use crate::templates::swarm::{names_task, slot_sources};
+use crate::templates::swarm::{names_task, slot_mounts};
 
 /// The effect of an adoption on one service whose data is lost.
 pub(super) struct Recovery {
@@ -30,7 +30,7 @@ impl Recovery {
     /// `named_slot` is the slot that the subject of the command names.
     pub(super) fn assess(of: &Observed<'_>, planned: &DataMove, named_slot: Option<u32>) -> Self {
         let to = planned.route.to.as_str();
-        if slot_sources(of.service).next().is_none() {
+        if slot_mounts(of.service).next().is_none() {
             // A further replica may start on any node, and the copy is on one.
             let is_single = of.service.deploy.global || of.replicas() <= 1;
             return Self {
@@ -121,8 +121,7 @@ fn count_anonymous_copies(
 /// Whether every mount of which `slot` has its own is adopted. A host path counts only if the
 /// command names the slot, because a host may have an empty directory for each slot.
 fn has_own_mounts(of: &Observed<'_>, planned: &DataMove, slot: u32, is_named: bool) -> bool {
-    let is_own = |mount: &&Mount| slot_sources(of.service).any(|own| *own == mount.source);
-    of.service.data_mounts().filter(is_own).all(|mount| {
+    slot_mounts(of.service).all(|mount| {
         let is_volume = matches!(mount.source, Source::Volume(_));
         (is_volume || is_named) && is_adopted(of, planned, mount, Some(slot))
     })

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::allows;
 use crate::model::{Container, New, Plan, Service, ServicePlan, Source};
 use crate::plan::simulation::Cluster;
-use crate::templates::swarm::slot_sources;
+use crate::templates::swarm::slot_mounts;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DataCopy {
@@ -69,7 +69,7 @@ impl Copies {
 
 /// Data that is named by slot goes with its slot, and has a law of its own.
 fn is_tracked(service: &Service) -> bool {
-    service.data_mounts().next().is_some() && slot_sources(service).next().is_none()
+    service.data_mounts().next().is_some() && slot_mounts(service).next().is_none()
 }
 
 fn copies(cluster: &Cluster, service: &Service) -> BTreeSet<DataCopy> {
