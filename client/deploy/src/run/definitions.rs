@@ -167,6 +167,8 @@ impl<'a> Definitions<'a> {
         extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let mut definition = self.with_standby(definition);
+        // A rollback needs the networks of an interrupted move again, after this run has ended it.
+        self.keep_standby(&mut definition);
         if let Some(live) = self.live.lock().await.get(&definition.name) {
             holds::copy(live, &mut definition);
             if *live == definition {
