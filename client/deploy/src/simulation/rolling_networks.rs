@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::execution::{run, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
-use super::outcome::Command;
+use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::quorum::{add_host, deployed, killed_after, members, watched};
 use super::stacks::*;
@@ -89,6 +89,44 @@ fn rollback_of_a_standby_on_an_added_network() {
     let file = |page, networks| on_networks(failing_over(page), networks);
     let case = Case::update(file("one", &["b"]), with_failure(file("two", &["a", "b"])));
     case.check(&[Fault::Error, Fault::Death]);
+}
+
+/// The outcomes of an update whose rollback has a `fault` while it returns to the shared networks.
+async fn with_faulty_return(old: Value, new: &Value, fault: Fault) -> Vec<Outcome> {
+    let state = up(&State::new(), old).await.state;
+    let steps = up(&state, new.clone()).await.steps;
+    let last_start = steps.iter().rposition(|(name, _)| name.contains(": Start "));
+    let rollback = steps.iter().enumerate().skip(last_start.expect("a start"));
+    let before_restoration = rollback.take_while(|(_, (name, _))| !name.contains(": Unpark "));
+    let mut outcomes = Vec::new();
+    for (step, _) in before_restoration.filter(|(_, (name, _))| name == "agent: apply") {
+        outcomes.push(run(&state, Command::Up, &File::new(new.clone()), Some((step, fault))).await);
+    }
+    assert!(!outcomes.is_empty(), "{steps:?}");
+    outcomes
+}
+
+#[test]
+fn the_rerun_of_a_killed_rollback_restricts_the_old_replicas_on_their_network() {
+    let file = |page, networks| on_networks(restricted(web(page)), networks);
+    let next = with_failure(file("two", &["b", "c"]));
+    with_paused_clock(async {
+        for killed in with_faulty_return(file("one", &["a", "c"]), &next, Fault::Death).await {
+            let rerun = up(&killed.state, next.clone()).await;
+            assert!(rerun.violations.is_empty(), "{:?}\n{}", rerun.violations, rerun.output);
+        }
+    });
+}
+
+#[test]
+fn a_rollback_that_cannot_leave_an_added_network_keeps_the_new_standby() {
+    let file = |page, networks| on_networks(failing_over(page), networks);
+    let next = with_failure(file("two", &["a", "b"]));
+    with_paused_clock(async {
+        for failed in with_faulty_return(file("one", &["b"]), &next, Fault::Error).await {
+            assert!(failed.violations.is_empty(), "{:?}\n{}", failed.violations, failed.output);
+        }
+    });
 }
 
 #[test]

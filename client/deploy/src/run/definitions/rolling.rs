@@ -43,6 +43,13 @@ impl Transition<'_> {
 }
 
 impl Definitions<'_> {
+    /// Whether a network is active that the containers of the old version lack.
+    pub(in crate::run) async fn has_activated_new(&self, transition: Transition<'_>) -> bool {
+        let Some(mut live) = self.live(&transition.new.name).await else { return false };
+        remove_standby(&mut live);
+        !network_names(&live).is_subset(&network_names(transition.old))
+    }
+
     /// Moves the ports and the DNS records to the shared networks, before any container changes.
     pub(in crate::run) async fn activate_shared(
         &self,

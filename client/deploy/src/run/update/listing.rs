@@ -35,6 +35,11 @@ impl Update<'_> {
         }
     }
 
+    /// Sets the standbys of the next interim records. `None` stands for the original ones.
+    pub(super) fn set_listing(&self, listing: Option<Failover>) {
+        self.listing.replace(Listing::replaced_by(listing));
+    }
+
     pub(super) fn has_replaced_listing(&self) -> bool {
         !matches!(*self.listing.borrow(), Listing::Original)
     }
@@ -110,7 +115,7 @@ impl Update<'_> {
 
     /// Lists other standbys, and waits until no agent starts one of those before.
     pub(super) async fn list(&self, listing: Option<Failover>) -> Result<(), Failure> {
-        self.listing.replace(Listing::replaced_by(listing));
+        self.set_listing(listing);
         self.announce_update().await
     }
 
@@ -123,7 +128,7 @@ impl Update<'_> {
             return Ok(());
         }
         if !self.has_switched_standbys() && self.has_replaced_listing() {
-            self.listing.replace(Listing::replaced_by(self.old_listing()));
+            self.set_listing(self.old_listing());
         }
         self.announce_update().await
     }

@@ -166,6 +166,10 @@ impl Update<'_> {
             let emptied = interim.map(|old| Failover { standbys: Vec::new(), ..old });
             let failover = self.prepare_failover(&replicas).await?.or(emptied);
             record.failover = failover.map(|new| Failover { updating: true, ..new });
+            if self.plan.rolls_across_networks() {
+                // The old standbys lack the networks that are about to become active.
+                self.set_listing(record.failover.clone());
+            }
             self.record(record.clone()).await?;
             // The final definition has no weights that keep traffic from an older contract.
             self.drain_standbys(&Vec::from_iter(self.plan.standbys.old())).await?;
@@ -351,10 +355,13 @@ impl Update<'_> {
 
     /// Whether the new standbys suit the service better than the old ones.
     async fn serves_new_version(&self, replicas: &[Container], ending: Ending) -> bool {
-        if let Some(definitions) = &self.run.definitions
-            && self.transition().is_some_and(|transition| transition.changes_contract())
-        {
-            return definitions.has_wanted_contract(&self.plan.key).await;
+        if let (Some(definitions), Some(transition)) = (&self.run.definitions, self.transition()) {
+            if transition.changes_contract() {
+                return definitions.has_wanted_contract(&self.plan.key).await;
+            }
+            if definitions.has_activated_new(transition).await {
+                return true;
+            }
         }
         let is_new =
             |container: &Container| container.version.as_ref() == Some(&self.service.version);
