@@ -84,6 +84,8 @@ pub(super) struct Definitions<'a> {
     /// What the files define.
     pub(super) wanted: ByName,
     live: Mutex<ByName>,
+    /// Whether `live` may be outdated, because a failed request may still have taken effect.
+    is_live_stale: Cell<bool>,
     pub(super) has_changed: Cell<bool>,
     /// The value of [`RUN_LABEL`] on the containers that this run creates.
     pub(super) run_id: String,
@@ -118,6 +120,7 @@ impl<'a> Definitions<'a> {
             saved,
             wanted,
             live: Mutex::new(live),
+            is_live_stale: Cell::new(false),
             has_changed: Cell::new(false),
             run_id: new_run_id(),
             is_rolling_back: Cell::new(false),
@@ -167,11 +170,11 @@ impl<'a> Definitions<'a> {
         extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let mut definition = self.with_standby(definition);
-        // A rollback needs the networks of an interrupted move again, after this run has ended it.
+        // Compares what `apply` would send: a rollback adds the standby networks again.
         self.keep_standby(&mut definition);
         if let Some(live) = self.live.lock().await.get(&definition.name) {
             holds::copy(live, &mut definition);
-            if *live == definition {
+            if *live == definition && !self.is_live_stale.get() {
                 return Ok(());
             }
         }
@@ -306,7 +309,9 @@ impl<'a> Definitions<'a> {
         self.last_recorded
             .replace(request.deployment.as_ref().map(|record| record.service.clone()));
         let codes = if request.prune { STILL_IN_USE } else { &[] };
-        let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
+        let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await;
+        self.is_live_stale.set(answer.is_err());
+        let answer = answer?;
         if !answer.changes.is_empty() {
             self.has_changed.set(true);
         }

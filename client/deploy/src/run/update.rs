@@ -141,6 +141,16 @@ impl<'a> Update<'a> {
             && self.transition().is_some_and(|transition| transition.has_left_behind(container))
     }
 
+    /// Whether the live definition's networks no longer suit the old containers.
+    async fn has_left_old_networks(&self) -> bool {
+        match (&self.run.definitions, self.transition()) {
+            (Some(definitions), Some(transition)) => {
+                definitions.has_left_old_networks(transition).await
+            }
+            _ => false,
+        }
+    }
+
     /// Whether other services need the containers that an interrupted move has left running.
     pub(super) fn serves_on_standby(&self) -> bool {
         self.plan.stop_first.is_none()
@@ -385,12 +395,15 @@ impl<'a> Update<'a> {
 
     async fn handle(&self, task: &Task<'a>, failure: Failure) {
         let run = self.run;
+        // The service's lists would not apply to an old container on a network that it has left.
+        let old_can_return = task.step.old.is_none() || !self.has_left_old_networks().await;
         let config = &self.service.deploy.update;
         let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned()).count();
         let is_tolerated = config.on_failure == OnFailure::Continue
             || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
         // Other services rely on a job's success, and a switch cannot keep single old containers.
-        let is_separable = !self.service.must_complete() && self.switch().is_none();
+        let is_separable =
+            !self.service.must_complete() && self.switch().is_none() && old_can_return;
         if !is_tolerated || !is_separable || run.proceed().is_err() {
             return run.abort(failure, config.on_failure);
         }

@@ -1,5 +1,7 @@
 //! Updates that add, remove or exchange a network. `invariants` checks the quorum and the ports.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::execution::{run, succeeds, up};
@@ -91,19 +93,37 @@ fn rollback_of_a_standby_on_an_added_network() {
     case.check(&[Fault::Error, Fault::Death]);
 }
 
-/// The outcomes of an update whose rollback has a `fault` while it returns to the shared networks.
-async fn with_faulty_return(old: Value, new: &Value, fault: Fault) -> Vec<Outcome> {
+/// A part of a run: the steps after the last operation with the first name, up to the next one with
+/// the second.
+type Part = [&'static str; 2];
+/// From the last replacement to the commit.
+const CONCLUSION: Part = [": Park ", ": Remove "];
+/// From a failed start to the return of an old replica.
+const START_OF_ROLLBACK: Part = [": Start ", ": Unpark "];
+
+/// Runs an update with a `fault` at each step of a part, and checks the invariants.
+async fn with_faults(old: Value, new: &Value, fault: Fault, [after, before]: Part) -> Vec<Outcome> {
     let state = up(&State::new(), old).await.state;
     let steps = up(&state, new.clone()).await.steps;
-    let last_start = steps.iter().rposition(|(name, _)| name.contains(": Start "));
-    let rollback = steps.iter().enumerate().skip(last_start.expect("a start"));
-    let before_restoration = rollback.take_while(|(_, (name, _))| !name.contains(": Unpark "));
+    let first = steps.iter().rposition(|(name, _)| name.contains(after)).expect("the step") + 1;
+    let part = steps.iter().enumerate().skip(first);
+    let part = part.take_while(|(_, (name, _))| !name.contains(before));
     let mut outcomes = Vec::new();
-    for (step, _) in before_restoration.filter(|(_, (name, _))| name == "agent: apply") {
-        outcomes.push(run(&state, Command::Up, &File::new(new.clone()), Some((step, fault))).await);
+    for (step, (name, _)) in part.filter(|(_, (_, possible))| possible.contains(&fault)) {
+        let outcome = run(&state, Command::Up, &File::new(new.clone()), Some((step, fault))).await;
+        let Outcome { violations, output, .. } = &outcome;
+        assert!(violations.is_empty(), "step {step}, {name}: {violations:?}\n{output}");
+        outcomes.push(outcome);
     }
     assert!(!outcomes.is_empty(), "{steps:?}");
     outcomes
+}
+
+/// An isolated service without ports.
+fn backend(page: &str, networks: &[&str], on_failure: &str) -> Value {
+    let deploy = json!({"update_config": {"monitor": "5s", "failure_action": on_failure}});
+    let api = service(page, json!({"deploy": deploy, "x-overlayd": {"allow_from": []}}));
+    on_networks(json!({"services": {"api": api}}), networks)
 }
 
 #[test]
@@ -111,7 +131,8 @@ fn the_rerun_of_a_killed_rollback_restricts_the_old_replicas_on_their_network() 
     let file = |page, networks| on_networks(restricted(web(page)), networks);
     let next = with_failure(file("two", &["b", "c"]));
     with_paused_clock(async {
-        for killed in with_faulty_return(file("one", &["a", "c"]), &next, Fault::Death).await {
+        let old = file("one", &["a", "c"]);
+        for killed in with_faults(old, &next, Fault::Death, START_OF_ROLLBACK).await {
             let rerun = up(&killed.state, next.clone()).await;
             assert!(rerun.violations.is_empty(), "{:?}\n{}", rerun.violations, rerun.output);
         }
@@ -119,13 +140,33 @@ fn the_rerun_of_a_killed_rollback_restricts_the_old_replicas_on_their_network() 
 }
 
 #[test]
+fn an_old_replica_returns_restricted_after_a_lost_reply_to_the_last_definition() {
+    let old = backend("one", &["a", "c"], "rollback");
+    let new = backend("two", &["c"], "rollback");
+    with_paused_clock(with_faults(old, &new, Fault::LostReply, CONCLUSION));
+}
+
+#[test]
+fn a_tolerated_failure_restores_no_replica_on_a_network_that_its_service_has_left() {
+    let old = backend("one", &["a", "c"], "continue");
+    let new = backend("two", &["b", "c"], "continue");
+    with_paused_clock(with_faults(old, &new, Fault::Error, CONCLUSION));
+}
+
+#[test]
 fn a_rollback_that_cannot_leave_an_added_network_keeps_the_new_standby() {
     let file = |page, networks| on_networks(failing_over(page), networks);
     let next = with_failure(file("two", &["a", "b"]));
     with_paused_clock(async {
-        for failed in with_faulty_return(file("one", &["b"]), &next, Fault::Error).await {
-            assert!(failed.violations.is_empty(), "{:?}\n{}", failed.violations, failed.output);
+        let mut pages = BTreeSet::new();
+        for failed in with_faults(file("one", &["b"]), &next, Fault::Error, START_OF_ROLLBACK).await
+        {
+            let records = failed.state.records();
+            assert!(!records.is_updating("web"), "{}", failed.output);
+            let listed = failed.state.containers().find(|(_, own)| records.lists(own));
+            pages.insert(listed.expect("a standby").1.page().to_owned());
         }
+        assert!(pages.contains("two"), "{pages:?}");
     });
 }
 

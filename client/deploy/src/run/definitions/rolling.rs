@@ -43,11 +43,17 @@ impl Transition<'_> {
 }
 
 impl Definitions<'_> {
-    /// Whether a network is active that the containers of the old version lack.
-    pub(in crate::run) async fn has_activated_new(&self, transition: Transition<'_>) -> bool {
-        let Some(mut live) = self.live(&transition.new.name).await else { return false };
+    /// Whether the live definition no longer suits the old containers: it lacks one of their
+    /// networks, or has an active one that they lack.
+    pub(in crate::run) async fn has_left_old_networks(&self, transition: Transition<'_>) -> bool {
+        let key = &transition.new.name;
+        let Some(mut live) = self.live(key).await else { return false };
+        let interrupted = self.moves.standby_side(key).filter(|_| self.was_rolling(key));
+        let mut old_sides = interrupted.into_iter().chain([transition.old]);
+        let lacks_network =
+            old_sides.any(|old| !network_names(old).is_subset(&network_names(&live)));
         remove_standby(&mut live);
-        !network_names(&live).is_subset(&network_names(transition.old))
+        lacks_network || !network_names(&live).is_subset(&network_names(transition.old))
     }
 
     /// Moves the ports and the DNS records to the shared networks, before any container changes.

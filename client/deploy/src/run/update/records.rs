@@ -355,13 +355,13 @@ impl Update<'_> {
 
     /// Whether the new standbys suit the service better than the old ones.
     async fn serves_new_version(&self, replicas: &[Container], ending: Ending) -> bool {
-        if let (Some(definitions), Some(transition)) = (&self.run.definitions, self.transition()) {
-            if transition.changes_contract() {
-                return definitions.has_wanted_contract(&self.plan.key).await;
-            }
-            if definitions.has_activated_new(transition).await {
-                return true;
-            }
+        if let Some(definitions) = &self.run.definitions
+            && self.transition().is_some_and(|transition| transition.changes_contract())
+        {
+            return definitions.has_wanted_contract(&self.plan.key).await;
+        }
+        if self.has_left_old_networks().await {
+            return true;
         }
         let is_new =
             |container: &Container| container.version.as_ref() == Some(&self.service.version);
