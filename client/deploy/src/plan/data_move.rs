@@ -337,7 +337,7 @@ fn adopt_anonymous(
     let has_slot_data = slot_mounts(of.service).next().is_some();
     let old_sources = old_slot_sources(of, &to);
     let may_adopt_old = !has_slot_data || !old_sources.is_disjoint(&planned.adopted);
-    let of_other_slots = &old_sources - &planned.adopted;
+    let other_slot_sources = &old_sources - &planned.adopted;
     let is_unconfirmed = |name: &str| name != subject && of.world.is_stale(&to, name);
     for target in of.service.anonymous_targets() {
         let copies = of.world.adoptable(of.key, &to);
@@ -352,9 +352,9 @@ fn adopt_anonymous(
         if is_filled || has_original || of.service.deploy.is_portable(target) {
             continue;
         }
-        let is_ambiguous = copies.len() > 1 || !of_other_slots.is_empty();
+        let is_ambiguous = copies.len() > 1 || !other_slot_sources.is_empty();
         if has_slot_data && is_ambiguous && is_unconfirmed(&copy.name) {
-            let names = of_other_slots.iter().chain(copies.iter().map(|copy| &copy.name));
+            let names = other_slot_sources.iter().chain(copies.iter().map(|copy| &copy.name));
             let names = Vec::from_iter(names.map(|name| escape_untrusted(name)));
             return Err(Failure::new(format!(
                 "cannot tell which old copy of {} on {to} is this slot's",
@@ -365,7 +365,9 @@ fn adopt_anonymous(
                 some_of(&names)
             ))
             .hint(
-                "back up the other slots' old volumes and paths there, delete them, and try again",
+                "back up and delete the copies of other slots, and keep at most one anonymous \
+                 volume for that path; check its contents, because even the only one may be \
+                 another slot's",
             ));
         }
         planned.adopted.insert(copy.name.clone());
@@ -376,10 +378,14 @@ fn adopt_anonymous(
 
 /// The slots' own volumes and paths that moves have left behind on `node`.
 fn old_slot_sources(of: &Observed<'_>, node: &str) -> BTreeSet<String> {
+    // The record forgets a slot that was scaled away, but the names of its copies have its number.
+    let marked = of.world.moves.old.get(node).into_iter().flatten();
+    let numbers = marked.flat_map(|name| name.split(|character: char| !character.is_ascii_digit()));
+    let mut slots = possible_slots(of);
+    slots.extend(numbers.filter_map(|number| number.parse().ok()).map(Some));
     let mut names = BTreeSet::new();
     for mount in slot_mounts(of.service) {
-        let slots = possible_slots(of).into_iter();
-        names.extend(slots.filter_map(|slot| source(of, mount, node, slot)));
+        names.extend(slots.iter().filter_map(|slot| source(of, mount, node, *slot)));
     }
     names.retain(|name| of.world.is_old(node, name));
     names

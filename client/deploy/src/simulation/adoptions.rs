@@ -243,6 +243,22 @@ fn an_adoption_does_not_guess_between_the_old_anonymous_volumes_of_two_slots() {
 }
 
 #[test]
+fn an_adoption_notices_the_old_copy_of_a_slot_that_is_gone() {
+    with_paused_clock(async {
+        let file = database_with(&["data", "anonymous"], 1);
+        let state = succeeds(&cluster(), Command::Save, &file).await.state;
+        let mut state = succeeds(&state, Command::MoveData("db", "h2"), &file).await.state;
+        remove(&mut state, "h2");
+        restore(&mut state, "h1", &["shop_data-7"]);
+        state.write(|records| {
+            records.moves.old.entry("h1".into()).or_default().insert("shop_data-7".into());
+        });
+        let phrases = ["which old copy of /anonymous", "shop_data-7"];
+        fails(&state, Command::AdoptData("db", "h1"), &file, &phrases).await;
+    });
+}
+
+#[test]
 fn a_lost_anonymous_volume_does_not_ask_for_a_backup_of_the_adopted_data() {
     with_paused_clock(async {
         let file = database_with(&["data", "anonymous"], 3);
