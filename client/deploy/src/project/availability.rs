@@ -1,7 +1,7 @@
 //! Checks that `failover`, `restart_unhealthy`, `shared` and `disposable` suit a service, and turns
 //! on the first two where they are the default.
 
-use api::compose::{PROJECT, RESTART_UNHEALTHY, SERVICE, STARTED_BY_UP};
+use api::compose::{PROJECT, RESTART_UNHEALTHY, SERVICE, STARTED_BY_UP, endpoint_labels};
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{Network, Selector};
@@ -194,9 +194,12 @@ fn selects(selector: &Selector, service: &Service, project: &str) -> bool {
         PROJECT => value == project,
         SERVICE => *value == service.key,
         STARTED_BY_UP => value == "true",
-        _ => name.starts_with("overlayd.") && service.settings().label(name) == Some(value),
+        _ => service.settings().label(name) == Some(value),
     };
-    selector.name.is_none() && selector.service.is_none() && selector.labels.iter().all(has_label)
+    selector.name.is_none()
+        && selector.service.is_none()
+        && endpoint_labels(&selector.labels) == selector.labels
+        && selector.labels.iter().all(has_label)
 }
 
 /// Refuses a listed path at which nothing is mounted.

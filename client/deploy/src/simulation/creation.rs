@@ -110,7 +110,7 @@ pub(super) fn remove_anonymous_volumes(docker: &mut Docker, id: &str) {
     }
 }
 
-/// Creates a container from requests to Docker's API. Those after the first connect its networks.
+/// Creates a container from the first request to Docker's API. `networks` stands for the others.
 pub(super) fn recreate(
     name: &str,
     stale: Option<&str>,

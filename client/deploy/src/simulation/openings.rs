@@ -257,10 +257,13 @@ fn a_policy_for_a_compose_label_can_be_repeated_on_the_new_network() {
 #[test]
 fn a_label_that_policies_do_not_see_keeps_no_restriction() {
     with_paused_clock(async {
-        let ineffective = Policy { network: "shop_b".into(), ..allow("proxy", "tier=back") };
-        let state = deployed(on(&["a"]), vec![allow("proxy", "web"), ineffective]).await;
-        let moved = File::new(with(on(&["b"]), "labels", json!({"tier": "back"})));
-        fails(&state, Command::Up, &moved, &["open to every client on shop_b"]).await;
+        for (name, value) in [("tier", "back".to_owned()), ("overlayd.tier", "x".repeat(256))] {
+            let target = format!("{name}={value}");
+            let ineffective = Policy { network: "shop_b".into(), ..allow("proxy", &target) };
+            let state = deployed(on(&["a"]), vec![allow("proxy", "web"), ineffective]).await;
+            let moved = File::new(with(on(&["b"]), "labels", json!({name: value})));
+            fails(&state, Command::Up, &moved, &["open to every client on shop_b"]).await;
+        }
     });
 }
 
