@@ -82,6 +82,11 @@ impl Container {
         self.snapshot.label(key)
     }
 
+    /// The names of its networks, in lower case.
+    pub(crate) fn network_names(&self) -> BTreeSet<String> {
+        self.snapshot.network_settings.networks.keys().map(|name| name.to_lowercase()).collect()
+    }
+
     /// The name by which messages call the container.
     pub(crate) fn replica(&self) -> String {
         let mode = self.label(MODE_LABEL).unwrap_or_default();

@@ -137,7 +137,7 @@ impl<'a> Update<'a> {
     /// Whether an interrupted run has switched the definition away from a container's contract.
     pub(super) fn has_left_behind(&self, container: &Container) -> bool {
         let definitions = self.run.definitions.as_ref();
-        !definitions.is_some_and(|all| all.was_rolling(&self.plan.key))
+        !definitions.is_some_and(|all| all.still_serves(container))
             && self.transition().is_some_and(|transition| transition.has_left_behind(container))
     }
 

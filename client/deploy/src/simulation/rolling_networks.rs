@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::docker::Behaviour;
 use super::execution::{run, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
@@ -97,9 +98,9 @@ fn rollback_of_a_standby_on_an_added_network() {
 /// the second.
 type Part = [&'static str; 2];
 /// From the last replacement to the commit.
-const CONCLUSION: Part = [": Park ", ": Remove "];
+const CONCLUSION: Part = [": Stop ", ": Remove "];
 /// From a failed start to the return of an old replica.
-const START_OF_ROLLBACK: Part = [": Start ", ": Unpark "];
+const START_OF_ROLLBACK: Part = [": Start ", ": Name "];
 
 /// Runs an update with a `fault` at each step of a part, and checks the invariants.
 async fn with_faults(old: Value, new: &Value, fault: Fault, [after, before]: Part) -> Vec<Outcome> {
@@ -129,21 +130,28 @@ fn backend(page: &str, networks: &[&str], on_failure: &str) -> Value {
 #[test]
 fn the_rerun_of_a_killed_rollback_restricts_the_old_replicas_on_their_network() {
     let file = |page, networks| on_networks(restricted(web(page)), networks);
-    let next = with_failure(file("two", &["b", "c"]));
     with_paused_clock(async {
-        let old = file("one", &["a", "c"]);
-        for killed in with_faults(old, &next, Fault::Death, START_OF_ROLLBACK).await {
-            let rerun = up(&killed.state, next.clone()).await;
-            assert!(rerun.violations.is_empty(), "{:?}\n{}", rerun.violations, rerun.output);
+        for networks in [&["b", "c"][..], &["c"]] {
+            let old = file("one", &["a", "c"]);
+            let next = with_failure(file("two", networks));
+            for killed in with_faults(old, &next, Fault::Death, START_OF_ROLLBACK).await {
+                let Outcome { violations, output, .. } = up(&killed.state, next.clone()).await;
+                assert!(violations.is_empty(), "{violations:?}\n{output}");
+                assert!(!output.contains("did not come back"), "{output}");
+            }
         }
     });
 }
 
 #[test]
-fn an_old_replica_returns_restricted_after_a_lost_reply_to_the_last_definition() {
+fn no_old_replica_returns_unrestricted_after_an_unconfirmed_last_definition() {
     let old = backend("one", &["a", "c"], "rollback");
     let new = backend("two", &["c"], "rollback");
-    with_paused_clock(with_faults(old, &new, Fault::LostReply, CONCLUSION));
+    with_paused_clock(async {
+        for fault in [Fault::LostReply, Fault::Outage] {
+            with_faults(old.clone(), &new, fault, CONCLUSION).await;
+        }
+    });
 }
 
 #[test]
@@ -151,6 +159,25 @@ fn a_tolerated_failure_restores_no_replica_on_a_network_that_its_service_has_lef
     let old = backend("one", &["a", "c"], "continue");
     let new = backend("two", &["b", "c"], "continue");
     with_paused_clock(with_faults(old, &new, Fault::Error, CONCLUSION));
+}
+
+#[test]
+fn a_failure_after_a_killed_update_restores_no_replica_without_its_lists() {
+    let new = backend("two", &["b", "c"], "rollback");
+    with_paused_clock(async {
+        let old = backend("one", &["a", "c"], "rollback");
+        let mut refusals = 0;
+        for mut killed in with_faults(old, &new, Fault::Death, CONCLUSION).await {
+            let all = killed.state.hosts.values_mut().flat_map(|host| &mut host.containers);
+            for container in all.filter(|own| own.page() == "two") {
+                container.behaviour = Behaviour::IsUnhealthy;
+            }
+            let rerun = up(&killed.state, backend("broken", &["b", "c"], "rollback")).await;
+            assert!(rerun.violations.is_empty(), "{:?}\n{}", rerun.violations, rerun.output);
+            refusals += usize::from(rerun.output.contains("has left network shop_a"));
+        }
+        assert!(refusals > 0);
+    });
 }
 
 #[test]

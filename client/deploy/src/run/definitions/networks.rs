@@ -131,7 +131,7 @@ impl NetworkChanges {
     }
 
     /// The name of the network that a definition refers to by its name, its ID or a prefix of that.
-    fn resolve<'a>(&'a self, reference: &'a str) -> &'a str {
+    pub(super) fn resolve<'a>(&'a self, reference: &'a str) -> &'a str {
         let key = reference.to_lowercase();
         if self.after.contains_key(&key) || key.len() < MIN_ID_PREFIX {
             return reference;

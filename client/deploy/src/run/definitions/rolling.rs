@@ -48,7 +48,8 @@ impl Definitions<'_> {
     pub(in crate::run) async fn has_left_old_networks(&self, transition: Transition<'_>) -> bool {
         let key = &transition.new.name;
         let Some(mut live) = self.live(key).await else { return false };
-        let interrupted = self.moves.standby_side(key).filter(|_| self.was_rolling(key));
+        let interrupted =
+            self.moves.standby_side(key).filter(|_| self.moves.was_rolling(key, &self.saved));
         let mut old_sides = interrupted.into_iter().chain([transition.old]);
         let lacks_network =
             old_sides.any(|old| !network_names(old).is_subset(&network_names(&live)));

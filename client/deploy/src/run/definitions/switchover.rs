@@ -16,7 +16,7 @@ use api::types::{NetworkRequest, RemoveRequest, ServiceRequest};
 use super::access::{Access, add_lists};
 use super::networks::{NetworkChanges, Networks};
 use super::{ByName, Definitions, Extra};
-use crate::model::{Plan, Project, Scope, ServiceName};
+use crate::model::{Plan, Project, Scope, ServiceName, network_names};
 use crate::output::wrap;
 
 pub(in crate::run) type Names = BTreeSet<ServiceName>;
@@ -36,6 +36,17 @@ pub(super) struct Switchover {
 impl Switchover {
     pub(super) fn is_in_progress(&self) -> bool {
         self.settings.get() == Settings::Unknown
+    }
+
+    /// The names of a definition's networks in lower case, also of those that it names by ID.
+    pub(super) fn resolved_networks(&self, definition: &ServiceRequest) -> BTreeSet<String> {
+        let Some(changes) = self.changes.get() else { return network_names(definition) };
+        definition.networks.keys().map(|key| changes.resolve(key).to_lowercase()).collect()
+    }
+
+    /// Whether a network belongs to the cluster, and not to Docker alone.
+    pub(super) fn is_cluster_network(&self, name: &str) -> bool {
+        self.changes.get().is_some_and(|changes| changes.before.contains_key(name))
     }
 }
 

@@ -103,7 +103,12 @@ impl<'a> ServiceRollback<'_, 'a> {
         };
         let kept = outcome.kept_count;
         if kept > 0 && kept == outcome.failures.len() && kept >= update.old().count() {
-            return definitions.wanted.get(key).cloned();
+            let wanted = definitions.wanted.get(key).cloned()?;
+            // The old standbys are listed until the end of the run.
+            return Some(match update.transition() {
+                Some(forward) => forward.on_shared_networks(wanted),
+                None => wanted,
+            });
         }
         // One definition cannot serve both contracts, so it goes to the version that works.
         if let Some(switch) =
