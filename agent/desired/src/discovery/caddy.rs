@@ -9,6 +9,10 @@ use super::is_in_swarm_stack;
 use super::traefik::Labels;
 
 const PREFIX: &str = "caddy";
+/// What follows the prefix in the label of a server that a controller configures.
+const SERVER_SUFFIX: &str = "_controlled_server";
+/// Separates the labels of [`reload_snippet`] from the service's own sites.
+const SNIPPET_NUMBER: u32 = 999_999;
 /// The fields and the function that Caddy's templates have for a container, and not for a service.
 const CONTAINER_WORDS: [&str; 7] =
     [".Image", ".Labels", ".Names", ".NetworkSettings", ".Ports", ".State", "lowestExposedPort"];
@@ -50,7 +54,21 @@ pub(super) fn reads_label(network: &Network, labels: &Labels, key: &str) -> bool
 
 /// Whether a service's `labels` ask a controller to configure its tasks. Any prefix is possible.
 pub(super) fn is_controlled_server(labels: &Labels) -> bool {
-    labels.keys().any(|key| key.ends_with("_controlled_server"))
+    labels.keys().any(|key| key.ends_with(SERVER_SUFFIX))
+}
+
+/// The labels of an unused snippet that is named after `instances`, if `labels` are those of a
+/// controlled server.
+///
+/// A controller skips an address that it has configured, until its Caddyfile changes. Swarm gives
+/// each start a new address, but here a server keeps its own, and would stay without a configuration.
+pub(super) fn reload_snippet(labels: &Labels, instances: impl FnOnce() -> String) -> Labels {
+    let prefix = labels.keys().find_map(|key| key.strip_suffix(SERVER_SUFFIX));
+    let Some(prefix) = prefix else { return Labels::new() };
+    let block = format!("{prefix}_{SNIPPET_NUMBER}");
+    // Caddy would take the next site for the body of a snippet without a directive.
+    let directive = (format!("{block}.respond"), "200".to_owned());
+    [(block, format!("(overlayd_{})", instances())), directive].into()
 }
 
 /// Whether a Swarm stack's service has that label under `labels`, and so on its containers.

@@ -126,9 +126,11 @@ impl<'a> Scope<'a> {
             0 => record.nodes.values().sum(),
             expected => expected,
         });
+        let mut labels = in_stack(labels);
+        labels.extend(caddy::reload_snippet(&spec.labels, || self.instances(service)));
         shown::Service {
             name: format!("{}_{}", swarm.stack, compose_name(service).1),
-            labels: in_stack(labels),
+            labels,
             container_labels: in_stack(container_labels),
             replicas: replicas.unwrap_or(0),
             is_global: swarm.global,
@@ -138,6 +140,14 @@ impl<'a> Scope<'a> {
             tasks,
             stand_in: None,
         }
+    }
+
+    /// A digest that changes whenever a container of the service starts, because that creates endpoints.
+    fn instances(&self, service: &Service) -> String {
+        let backends = self.state.backends_of(service);
+        let ids: String =
+            backends.into_iter().map(|own| own.endpoint.body.id.to_string()).collect();
+        swarm_id(format!("{} {ids}", service.id).as_bytes())
     }
 
     /// One task for each container, which has an endpoint on each of its networks.

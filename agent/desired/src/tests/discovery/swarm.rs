@@ -183,6 +183,25 @@ fn only_a_controlled_server_awaits_its_configuration() {
 }
 
 #[test]
+fn each_start_of_a_controlled_server_changes_the_caddyfile() {
+    for (label, block) in
+        [("caddy_controlled_server", "caddy_999999"), ("public_controlled_server", "public_999999")]
+    {
+        let mut proxy = Proxy::new();
+        proxy.deploy(&[(label, "")]);
+        let mut snippets = Vec::new();
+        for name in ["web-1", "web-2"] {
+            let server = proxy.start(1, name, &[]);
+            let snippet = proxy.web(SWARM_SOCKET).expect("it is listed").labels[block].clone();
+            proxy.scene.set_health(server, Health::Healthy, false);
+            assert_eq!(proxy.web("app").expect("it is listed").labels[block], snippet);
+            snippets.push(snippet);
+        }
+        assert_ne!(snippets[0], snippets[1]);
+    }
+}
+
+#[test]
 fn a_server_with_the_label_on_its_container_is_listed_before_it_is_healthy() {
     const LABEL: &str = "caddy_controlled_server";
     for draining in [false, true] {
