@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use keeper_types::discovery::swarm::Swarm;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Entry, NetworkHeader};
 use super::documents::{self, API_VERSION, SCOPE, encode};
@@ -91,7 +91,7 @@ impl Session {
             (&Method::GET, ["containers", "json"]) => {
                 self.list(&catalog, &viewer, Query::parse(query, CONTAINER_FILTERS)?).await
             }
-            (&Method::GET, ["containers", key, "json"]) => self.inspect(&catalog, &viewer, key),
+            (&Method::GET, ["containers", key, "json"]) => self.inspect(&viewer, key).await,
             (&Method::GET, ["networks"]) => {
                 let query = Query::parse(query, NETWORK_FILTERS)?;
                 let matching = self.networks(&catalog, |network| query.matches_network(network));
@@ -211,7 +211,13 @@ impl Session {
         ([(CONTENT_LENGTH, length)], ok(Body::from_stream(body))).into_response()
     }
 
-    fn inspect(&mut self, catalog: &Catalog, viewer: &Viewer, key: &str) -> Response {
+    async fn inspect(&mut self, viewer: &Viewer, key: &str) -> Response {
+        // Caddy reads its own networks as it starts, and without them finds no upstreams.
+        if self.peer.container_id.as_deref() == Some(key) {
+            let is_listed = |catalog: &Arc<Catalog>| catalog.find(key).is_some();
+            let _ = timeout(LISTING_DELAY, self.catalog.wait_for(is_listed)).await;
+        }
+        let catalog = self.catalog.borrow().clone();
         let listed = self.listed.pop_front().filter(|next| next.id == key);
         if listed.is_none() {
             self.listed.clear();
@@ -260,5 +266,7 @@ const FORBIDDEN: &str = "this request is not supported: overlayd's discovery soc
     socket for anything else";
 /// How many containers are filtered or sent before other clients get a turn.
 const CONTAINERS_PER_TURN: usize = 16;
+/// How long a client waits for its own container, which is listed only after it has started.
+const LISTING_DELAY: Duration = Duration::from_secs(2);
 /// The longest pause after which an inspect is still answered as of the preceding list.
 const SEQUENCE_GAP: Duration = Duration::from_secs(5);

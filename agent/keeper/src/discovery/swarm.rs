@@ -6,6 +6,7 @@ mod tests;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -97,7 +98,7 @@ impl SwarmApi<'_> {
             Collection::Tasks => {
                 let found = services.iter().find_map(|(id, service)| {
                     let task = service.tasks.iter().find(|task| task.id == key)?;
-                    Some(documents::task(id, service, task))
+                    Some(self.task(id, service, task))
                 });
                 ("task", found)
             }
@@ -124,7 +125,7 @@ impl SwarmApi<'_> {
             let stand_in = self.stand_in_task(id, service);
             for task in service.tasks.iter().chain(&stand_in) {
                 let matches = self.matches_task(query, service, task);
-                list.add(matches.then(|| documents::task(id, service, task))).await;
+                list.add(matches.then(|| self.task(id, service, task))).await;
             }
         }
     }
@@ -143,6 +144,11 @@ impl SwarmApi<'_> {
     fn service(&self, id: &str, service: &Service) -> Value {
         let stand_in = service.stand_in.as_ref().filter(|_| matches!(self.viewer, Viewer::Traefik));
         documents::service(id, service, stand_in.unwrap_or(&service.labels))
+    }
+
+    fn task(&self, service_id: &str, service: &Service, task: &Task) -> Value {
+        let is_caddy = self.peer.reads_services.load(Ordering::Relaxed);
+        documents::task(service_id, service, task, is_caddy)
     }
 
     /// Traefik ignores the labels of a service unless a running task has an address.

@@ -127,6 +127,25 @@ async fn client_sees_its_own_container_as_running() {
 }
 
 #[tokio::test]
+async fn a_client_that_has_just_started_waits_for_its_own_container() {
+    let own = "a".repeat(64);
+    let mut client = Client::new(&[]);
+    let mut peer = Peer::default();
+    peer.container_id = Some(own.as_str().into());
+    client.session = Session::new(client.catalog.subscribe(), peer);
+    let catalog = client.catalog.clone();
+    let list_later = async {
+        for _ in 0..10 {
+            tokio::task::yield_now().await;
+        }
+        catalog.send_replace(Arc::new(Catalog::new("shop", network(&[("a", "x", true)]), None)));
+    };
+    let path = format!("/containers/{own}/json");
+    let (response, ()) = tokio::join!(client.send("GET", &path, "Go-http-client"), list_later);
+    assert_eq!(response.status(), 200);
+}
+
+#[tokio::test]
 async fn stand_ins_are_for_traefik_and_the_labelled_nginx_for_other_clients() {
     let mut client = Client::new(&[]);
     let traefik = client.send("GET", "/events", "Traefik 3").await;

@@ -34,7 +34,7 @@ pub(super) fn service(id: &str, service: &Service, labels: &BTreeMap<String, Str
 
 /// An item of `GET /tasks`. A task that is shut down has no addresses, so even a client that
 /// ignores the state sends it no requests.
-pub(super) fn task(service_id: &str, service: &Service, task: &Task) -> Value {
+pub(super) fn task(service_id: &str, service: &Service, task: &Task, is_caddy: bool) -> Value {
     let ports =
         service.ports.iter().filter(|port| task.is_running && port.mode == PublishMode::Host);
     let attachments = task.attachments.iter().filter(|_| task.should_run()).map(|attachment| {
@@ -52,7 +52,7 @@ pub(super) fn task(service_id: &str, service: &Service, task: &Task) -> Value {
         "Spec": template(service),
         "DesiredState": desired_state(task),
         "Status": {
-            "State": state(task),
+            "State": state(task, is_caddy),
             "ContainerStatus": {"ContainerID": task.container},
             "PortStatus": {"Ports": ports.map(port).collect::<Value>()},
         },
@@ -96,8 +96,13 @@ pub(super) fn desired_state(task: &Task) -> &'static str {
     if task.should_run() { "running" } else { "shutdown" }
 }
 
-fn state(task: &Task) -> &'static str {
-    if task.should_run() && !task.is_running { "starting" } else { desired_state(task) }
+/// Caddy's controller configures only running tasks.
+fn state(task: &Task, is_caddy: bool) -> &'static str {
+    if task.should_run() && !task.is_running && !is_caddy {
+        "starting"
+    } else {
+        desired_state(task)
+    }
 }
 
 pub(super) fn role(node: &Node) -> &'static str {

@@ -290,7 +290,7 @@ async fn a_client_that_asks_for_services_is_told_of_their_tasks() {
 }
 
 #[tokio::test]
-async fn a_server_that_awaits_its_configuration_is_starting_and_has_an_address() {
+async fn a_server_that_awaits_its_configuration_has_an_address_and_runs_only_for_caddy() {
     let mut swarm = state(0, 2);
     swarm.services.get_mut("web").expect("it exists").tasks[0].awaits_configuration = true;
     let mut client = Socket::new(swarm).connect("Go-http-client", None);
@@ -298,6 +298,10 @@ async fn a_server_that_awaits_its_configuration_is_starting_and_has_an_address()
     let task = client.get("/tasks/web1").await;
     assert_eq!(task["Status"]["State"], "starting");
     assert_eq!(task["NetworksAttachments"][0]["Addresses"][0], "10.0.0.1/32");
+
+    // Only Caddy reads the configs.
+    client.get("/configs").await;
+    assert_eq!(client.get("/tasks/web1").await["Status"]["State"], "running");
 }
 
 /// A client in the container `own`, of a socket that has `container` under the ID `aaa…`.
