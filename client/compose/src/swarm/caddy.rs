@@ -1,6 +1,6 @@
 //! Refuses what caddy-docker-proxy would read from Swarm, and no discovery socket has.
 
-use types::proxy_labels::is_caddy_label;
+use types::proxy_labels::{is_caddy_label, template_words};
 
 use crate::diagnostic::Findings;
 use crate::node::{Entry, Node};
@@ -8,6 +8,18 @@ use crate::node::{Entry, Node};
 const PREFIX: &str = "caddy";
 /// The part of a service's `TaskTemplate` that records have.
 const CONTAINER_LABELS: &str = ".TaskTemplate.ContainerSpec.Labels";
+/// The other fields of a service that records lack.
+const MISSING_FIELDS: [&str; 9] = [
+    ".CreatedAt",
+    ".JobStatus",
+    ".Meta",
+    ".PreviousSpec",
+    ".Spec.RollbackConfig",
+    ".Spec.UpdateConfig",
+    ".UpdateStatus",
+    ".UpdatedAt",
+    ".Version",
+];
 
 /// Checks a merged Swarm file.
 pub(super) fn check(root: &Node, findings: &mut Findings) {
@@ -32,20 +44,27 @@ pub(super) fn check(root: &Node, findings: &mut Findings) {
     let deploys = entries("services").filter_map(|service| service.node.get("deploy"));
     for Entry { key, place, node } in deploys.flat_map(labels) {
         let value = node.scalar().unwrap_or_default();
-        let template = value.replace(CONTAINER_LABELS, "");
-        let reads_definition =
-            template.contains(".TaskTemplate") || template.contains("com.docker.stack.image");
-        if is_caddy_label(key, value) && template.contains("{{") && reads_definition {
+        if let Some(missing) = missing_subject(value).filter(|_| is_caddy_label(key, value)) {
             findings
                 .strict_error(
                     place,
-                    format!(
-                        "label `{key}` reads a container setting, which discovery does not show"
-                    ),
+                    format!("label `{key}` reads {missing}, which discovery does not show"),
                 )
                 .hint("write the value into the label");
         }
     }
+}
+
+/// Describes what the template in a label's `value` reads, and no socket has.
+fn missing_subject(value: &str) -> Option<String> {
+    let template = value.replace(CONTAINER_LABELS, "");
+    let reads_container =
+        template.contains(".TaskTemplate") || template.contains("com.docker.stack.image");
+    if template.contains("{{") && reads_container {
+        return Some("a container setting".into());
+    }
+    let is_read = |field: &&str| template_words(value).any(|word| word.starts_with(field));
+    MISSING_FIELDS.into_iter().find(is_read).map(|field| format!("`{field}`"))
 }
 
 /// Whether the service gives Caddy the path of a Caddyfile, which may import other files.

@@ -262,8 +262,13 @@ fn what_caddy_could_read_only_from_swarm_is_refused() {
         let text = messages(&[&(web(&format!("configs: [base], {setting}")) + config)]);
         assert_eq!(text.contains("error: "), is_refused, "{setting}: {text}");
     }
-    for (field, is_refused) in [("Image", true), ("Labels.site", false)] {
-        let template = format!("{{{{.Spec.TaskTemplate.ContainerSpec.{field}}}}}");
+    for (template, is_refused) in [
+        ("{{.Spec.TaskTemplate.ContainerSpec.Image}}", true),
+        ("{{.Spec.TaskTemplate.ContainerSpec.Labels.site}}", false),
+        ("{{.Spec.UpdateConfig.Order}}", true),
+        ("{{print $.CreatedAt}}", true),
+        ("{{.Spec.Labels.Version}}.Version", false),
+    ] {
         let text = messages(&[&web(&format!("deploy: {{labels: ['caddy={template}']}}"))]);
         assert_eq!(text.contains("error: label `caddy` reads"), is_refused, "{text}");
     }
