@@ -190,16 +190,12 @@ fn has_overlay(service: &Service, stack: &Stack, live: &[Network]) -> bool {
 
 /// Whether `selector` matches every container of the service by the labels that endpoints have.
 fn selects(selector: &Selector, service: &Service, project: &str) -> bool {
-    let has_label = |(name, value): (&String, &String)| match name.as_str() {
-        PROJECT => value == project,
-        SERVICE => *value == service.key,
-        STARTED_BY_UP => value == "true",
-        _ => service.settings().label(name) == Some(value),
-    };
-    selector.name.is_none()
-        && selector.service.is_none()
-        && endpoint_labels(&selector.labels) == selector.labels
-        && selector.labels.iter().all(has_label)
+    let settings = service.settings();
+    let stated = settings.labels.iter().filter_map(|(&name, &value)| Some((name, value?)));
+    let all = stated.chain([(PROJECT, project), (SERVICE, &service.key), (STARTED_BY_UP, "true")]);
+    let labels = endpoint_labels(&all.map(|(name, value)| (name.into(), value.into())).collect());
+    let has_label = |(name, value): (&String, &String)| labels.get(name) == Some(value);
+    selector.name.is_none() && selector.service.is_none() && selector.labels.iter().all(has_label)
 }
 
 /// Refuses a listed path at which nothing is mounted.

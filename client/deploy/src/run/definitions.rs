@@ -84,8 +84,8 @@ pub(super) struct Definitions<'a> {
     /// What the files define.
     pub(super) wanted: ByName,
     live: Mutex<ByName>,
-    /// Whether `live` may be outdated, because a failed request may still have taken effect.
-    is_live_stale: Cell<bool>,
+    /// The services for which `live` may be outdated, because a failed request may have taken effect.
+    unconfirmed: RefCell<Names>,
     pub(super) has_changed: Cell<bool>,
     /// The value of [`RUN_LABEL`] on the containers that this run creates.
     pub(super) run_id: String,
@@ -120,7 +120,7 @@ impl<'a> Definitions<'a> {
             saved,
             wanted,
             live: Mutex::new(live),
-            is_live_stale: Cell::new(false),
+            unconfirmed: RefCell::default(),
             has_changed: Cell::new(false),
             run_id: new_run_id(),
             is_rolling_back: Cell::new(false),
@@ -174,7 +174,8 @@ impl<'a> Definitions<'a> {
         self.keep_standby(&mut definition);
         if let Some(live) = self.live.lock().await.get(&definition.name) {
             holds::copy(live, &mut definition);
-            if *live == definition && !self.is_live_stale.get() {
+            let name = ServiceName::new(&definition.name);
+            if *live == definition && !self.unconfirmed.borrow().contains(&name) {
                 return Ok(());
             }
         }
@@ -310,12 +311,16 @@ impl<'a> Definitions<'a> {
             .replace(request.deployment.as_ref().map(|record| record.service.clone()));
         let codes = if request.prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await;
-        self.is_live_stale.set(answer.is_err());
-        let answer = answer?;
+        let answer = answer.inspect_err(|_| {
+            let changed = next.iter().filter(|(name, own)| live.get(name) != Some(own));
+            self.unconfirmed.borrow_mut().extend(changed.map(|(name, _)| name.clone()));
+        })?;
+        let was_unconfirmed = !self.unconfirmed.take().is_empty();
         if !answer.changes.is_empty() {
             self.has_changed.set(true);
         }
-        let must_settle = restrictions(live).ne(restrictions(&next))
+        let must_settle = was_unconfirmed
+            || restrictions(live).ne(restrictions(&next))
             || answer.changes.iter().any(|change| change.subject == "network");
         *live = next;
         if must_settle { self.cluster.settle().await } else { Ok(()) }

@@ -7,6 +7,7 @@ mod containers;
 mod context;
 mod definitions;
 mod downgrade;
+mod lists;
 mod orphans;
 mod outcome;
 mod service;

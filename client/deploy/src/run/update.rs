@@ -395,15 +395,19 @@ impl<'a> Update<'a> {
 
     async fn handle(&self, task: &Task<'a>, failure: Failure) {
         let run = self.run;
-        // The service's lists would not apply to an old container on a network that it has left.
-        let old_can_return = task.step.old.is_none() || !self.has_left_old_networks().await;
         let config = &self.service.deploy.update;
+        let may_continue =
+            config.on_failure == OnFailure::Continue || config.max_failure_permille > 0;
+        let has_predecessor = task.step.old.is_some() || !task.standbys.is_empty();
+        // A predecessor would lack an active network, or have one without the service's lists.
+        if may_continue && has_predecessor && self.has_left_old_networks().await {
+            return run.abort(failure, config.on_failure);
+        }
         let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned()).count();
         let is_tolerated = config.on_failure == OnFailure::Continue
             || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
         // Other services rely on a job's success, and a switch cannot keep single old containers.
-        let is_separable =
-            !self.service.must_complete() && self.switch().is_none() && old_can_return;
+        let is_separable = !self.service.must_complete() && self.switch().is_none();
         if !is_tolerated || !is_separable || run.proceed().is_err() {
             return run.abort(failure, config.on_failure);
         }

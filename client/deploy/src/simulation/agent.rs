@@ -176,8 +176,12 @@ impl Agent for World {
                     "mode": port.mode, "source_ip": port.source_ip, "nodes": [],
                 })
             });
+            let networks = definition.networks.keys();
+            let networks = networks.map(|name| json!({"network": name, "vips": [], "aliases": []}));
             let service = parse(json!({
-                "id": name, "name": name, "networks": [], "mode": definition.mode, "nodes": [],
+                "networks": Vec::from_iter(networks),
+                "allow_from": definition.allow_from, "allow_to": definition.allow_to,
+                "id": name, "name": name, "mode": definition.mode, "nodes": [],
                 "select": [{"labels": {api::compose::SERVICE: key}}], "expose": [],
                 "ports": Vec::from_iter(ports), "affinity": definition.affinity, "labels": {},
                 "local_first": false, "drain_grace_ms": 0, "health": definition.health,

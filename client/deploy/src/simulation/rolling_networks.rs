@@ -1,18 +1,20 @@
 //! Updates that add, remove or exchange a network. `invariants` checks the quorum and the ports.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::docker::Behaviour;
-use super::execution::{run, succeeds, up};
+use super::execution::{fails, run, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::quorum::{add_host, deployed, killed_after, members, watched};
 use super::stacks::*;
-use super::state::{State, active_network};
+use super::state::{State, active_network, stored};
 use super::with_paused_clock;
 
 /// Three members with data behind a published port.
@@ -158,7 +160,25 @@ fn no_old_replica_returns_unrestricted_after_an_unconfirmed_last_definition() {
 fn a_tolerated_failure_restores_no_replica_on_a_network_that_its_service_has_left() {
     let old = backend("one", &["a", "c"], "continue");
     let new = backend("two", &["b", "c"], "continue");
-    with_paused_clock(with_faults(old, &new, Fault::Error, CONCLUSION));
+    let outcomes = with_paused_clock(with_faults(old, &new, Fault::Error, CONCLUSION));
+    assert!(outcomes.iter().any(|outcome| outcome.output.contains("failed and was rolled back")));
+}
+
+#[test]
+fn a_failed_rollout_restarts_no_replica_on_a_network_that_its_service_has_left() {
+    let file = |page, networks| {
+        let deploy = json!({"update_config": {"order": "stop-first"}});
+        File::new(with(backend(page, networks, "rollback"), "deploy", deploy))
+    };
+    with_paused_clock(async {
+        let old = file("one", &["a", "c"]);
+        let new = file("broken", &["c"]);
+        let mut state = succeeds(&State::new(), Command::Up, &old).await.state;
+        let applied = Rc::new(stored(&new.input.request.services).remove(0));
+        state.write(|records| _ = records.services.insert("api".into(), applied));
+        let failed = fails(&state, Command::Rollout, &new, &["has left network shop_a"]).await;
+        assert!(failed.state.containers().all(|(_, own)| !own.is_active(Instant::now())));
+    });
 }
 
 #[test]

@@ -8,13 +8,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use api::error::Failure;
 use api::types::ServiceRequest;
 
 use super::contracts::differs_only_in_networks;
 use super::{ByName, Definitions, Names, Transition, switch_rule, without_switch};
-use crate::model::{CONTRACT_LABEL, Container, ServiceName, network_names};
-use crate::project::contract;
+use crate::model::{ServiceName, network_names};
 
 /// The label that lists the networks of the version that gets traffic, separated by commas.
 const ACTIVE_LABEL: &str = "overlayd.networks.active";
@@ -88,43 +86,6 @@ impl Definitions<'_> {
     /// network. The containers there stay until all services have moved, and outlast a rollback.
     pub(in crate::run) fn serves_on_standby(&self, key: &str) -> bool {
         self.moves.serves_on_standby(key, &self.saved)
-    }
-
-    /// Whether an interrupted rolling update has left a definition under which `container` can
-    /// serve, because it has all active networks.
-    pub(in crate::run) fn still_serves(&self, container: &Container) -> bool {
-        let key = &container.service;
-        self.moves.was_rolling(key, &self.saved)
-            && self
-                .switchover
-                .resolved_networks(&self.saved[key])
-                .is_subset(&container.network_names())
-    }
-
-    /// Fails if `container` is from an earlier run, and is on a network that its service has left
-    /// since. The service's lists would not apply to it there.
-    pub(in crate::run) async fn check_lists_cover(
-        &self,
-        container: &Container,
-    ) -> Result<(), Failure> {
-        let key = &container.service;
-        let Some(live) = self.live(key).await else { return Ok(()) };
-        let is_saved =
-            container.label(CONTRACT_LABEL) == self.saved.get(key).map(contract).as_deref();
-        if is_saved || live.allow_from.is_none() && live.allow_to.is_none() {
-            return Ok(());
-        }
-        let left = &container.network_names() - &self.switchover.resolved_networks(&live);
-        let Some(network) = left.iter().find(|name| self.switchover.is_cluster_network(name))
-        else {
-            return Ok(());
-        };
-        let replica = container.replica();
-        Err(Failure::new(format!(
-            "{replica} stays stopped, because {key} has left network {network}"
-        ))
-        .because_of("the service's lists would not apply to it there")
-        .hint("deploy a version that works"))
     }
 
     /// Lets the next definition of a service drop the standby networks of an interrupted move.

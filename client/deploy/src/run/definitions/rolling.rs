@@ -21,7 +21,7 @@ use api::types::ServiceRequest;
 
 use super::moves::{DNS_TTL, add_networks, remove_standby, set_sides};
 use super::{Definitions, Transition};
-use crate::model::network_names;
+use crate::model::{Container, network_names};
 
 impl Transition<'_> {
     /// Extends a definition to the networks of both versions, of which the shared ones are active.
@@ -43,6 +43,17 @@ impl Transition<'_> {
 }
 
 impl Definitions<'_> {
+    /// Whether an interrupted rolling update has left a definition under which `container` can
+    /// serve, because it has all active networks.
+    pub(in crate::run) fn still_serves(&self, container: &Container) -> bool {
+        let key = &container.service;
+        self.moves.was_rolling(key, &self.saved)
+            && self
+                .switchover
+                .resolved_networks(&self.saved[key])
+                .is_subset(&container.network_names())
+    }
+
     /// Whether the live definition no longer suits the old containers: it lacks one of their
     /// networks, or has an active one that they lack.
     pub(in crate::run) async fn has_left_old_networks(&self, transition: Transition<'_>) -> bool {
@@ -85,9 +96,12 @@ impl Definitions<'_> {
     ) -> Result<(), Failure> {
         let key = &transition.new.name;
         let Some(mut live) = self.live(key).await else { return Ok(()) };
+        let has_old = network_names(transition.old).is_subset(&network_names(&live));
         remove_standby(&mut live);
         let current = &network_names(&live);
-        if !transition.rolls_across_networks || current == target {
+        // A rollback needs the old networks again before it lists the old standbys.
+        let is_complete = current == target && (has_old || !self.is_rolling_back.get());
+        if !transition.rolls_across_networks || is_complete {
             return Ok(());
         }
         self.edit(key, |definition| {

@@ -43,11 +43,6 @@ impl Switchover {
         let Some(changes) = self.changes.get() else { return network_names(definition) };
         definition.networks.keys().map(|key| changes.resolve(key).to_lowercase()).collect()
     }
-
-    /// Whether a network belongs to the cluster, and not to Docker alone.
-    pub(super) fn is_cluster_network(&self, name: &str) -> bool {
-        self.changes.get().is_some_and(|changes| changes.before.contains_key(name))
-    }
 }
 
 /// Which settings the networks have.

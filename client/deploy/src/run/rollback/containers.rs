@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 
+use super::lists::check_coverage;
 use crate::host::parking::find;
 use crate::model::{Container, Kind, State};
 use crate::run::context::Run;
@@ -22,8 +23,8 @@ pub(in crate::run) async fn restore(
     is_backend: bool,
 ) -> Result<bool, Failure> {
     let must_run = kind != Kind::Job && used_to_run(old) && !run.has_completed(old).await;
-    if let Some(definitions) = run.definitions.as_ref().filter(|_| must_run) {
-        definitions.check_lists_cover(old).await?;
+    if must_run {
+        Box::pin(check_coverage(run, old)).await?;
     }
     if must_run && kind == Kind::Server && old.check_time.is_zero() && !old.is_failing() {
         hold_unless_running(run, old).await?;
