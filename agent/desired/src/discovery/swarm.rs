@@ -177,7 +177,8 @@ impl<'a> Scope<'a> {
             let obstacle = Ineligible::for_backend(&backend, *claim, self.unreachable);
             // Without its preferred network, Traefik would use an address that it cannot reach.
             task.is_running &= obstacle.is_none();
-            task.awaits_configuration &= obstacle.as_ref().is_none_or(is_not_ready_yet);
+            task.awaits_configuration &=
+                obstacle.as_ref().is_none_or(is_not_ready_yet) && !self.unreachable.has(endpoint);
             let network = &self.state.networks[&body.network];
             task.attachments.extend(attachment(network, body.addresses()));
         }

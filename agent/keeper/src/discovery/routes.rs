@@ -41,6 +41,8 @@ pub(super) struct Session {
     unseen_event: Option<usize>,
     /// Whether Traefik has listed the services.
     has_polled: bool,
+    /// Whether the client has waited for its own container, which may never be listed.
+    has_awaited_own: bool,
 }
 
 impl Session {
@@ -52,6 +54,7 @@ impl Session {
             requested_at: Instant::now(),
             unseen_event: None,
             has_polled: false,
+            has_awaited_own: false,
         }
     }
 
@@ -213,9 +216,10 @@ impl Session {
 
     async fn inspect(&mut self, viewer: &Viewer, key: &str) -> Response {
         // Caddy reads its own networks as it starts, and without them finds no upstreams.
-        if self.peer.container_id.as_deref() == Some(key) {
+        if self.peer.container_id.as_deref() == Some(key) && !self.has_awaited_own {
+            self.has_awaited_own = true;
             let is_listed = |catalog: &Arc<Catalog>| catalog.find(key).is_some();
-            let _ = timeout(LISTING_DELAY, self.catalog.wait_for(is_listed)).await;
+            let _ = timeout(LISTING_TIMEOUT, self.catalog.wait_for(is_listed)).await;
         }
         let catalog = self.catalog.borrow().clone();
         let listed = self.listed.pop_front().filter(|next| next.id == key);
@@ -267,6 +271,6 @@ const FORBIDDEN: &str = "this request is not supported: overlayd's discovery soc
 /// How many containers are filtered or sent before other clients get a turn.
 const CONTAINERS_PER_TURN: usize = 16;
 /// How long a client waits for its own container, which is listed only after it has started.
-const LISTING_DELAY: Duration = Duration::from_secs(2);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause after which an inspect is still answered as of the preceding list.
 const SEQUENCE_GAP: Duration = Duration::from_secs(5);

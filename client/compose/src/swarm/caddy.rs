@@ -63,7 +63,10 @@ fn missing_subject(value: &str) -> Option<String> {
     if template.contains("{{") && reads_container {
         return Some("a container setting".into());
     }
-    let is_read = |field: &&str| template_words(value).any(|word| word.starts_with(field));
+    let is_read = |field: &&str| {
+        let mut rests = template_words(value).filter_map(|word| word.strip_prefix(field));
+        rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
     MISSING_FIELDS.into_iter().find(is_read).map(|field| format!("`{field}`"))
 }
 

@@ -266,7 +266,8 @@ fn what_caddy_could_read_only_from_swarm_is_refused() {
         ("{{.Spec.TaskTemplate.ContainerSpec.Image}}", true),
         ("{{.Spec.TaskTemplate.ContainerSpec.Labels.site}}", false),
         ("{{.Spec.UpdateConfig.Order}}", true),
-        ("{{print $.CreatedAt}}", true),
+        ("{{print $$.CreatedAt}}", true),
+        ("{{(semver .Spec.Name).Metadata}}", false),
         ("{{.Spec.Labels.Version}}.Version", false),
     ] {
         let text = messages(&[&web(&format!("deploy: {{labels: ['caddy={template}']}}"))]);

@@ -176,7 +176,7 @@ fn a_failed_rollout_restarts_no_replica_on_a_network_that_its_service_has_left()
         let mut state = succeeds(&State::new(), Command::Up, &old).await.state;
         let applied = Rc::new(stored(&new.input.request.services).remove(0));
         state.write(|records| _ = records.services.insert("api".into(), applied));
-        let failed = fails(&state, Command::Rollout, &new, &["has left network shop_a"]).await;
+        let failed = fails(&state, Command::Rollout, &new, &["is not on network shop_a"]).await;
         assert!(failed.state.containers().all(|(_, own)| !own.is_active(Instant::now())));
     });
 }
@@ -194,7 +194,7 @@ fn a_failure_after_a_killed_update_restores_no_replica_without_its_lists() {
             }
             let rerun = up(&killed.state, backend("broken", &["b", "c"], "rollback")).await;
             assert!(rerun.violations.is_empty(), "{:?}\n{}", rerun.violations, rerun.output);
-            refusals += usize::from(rerun.output.contains("has left network shop_a"));
+            refusals += usize::from(rerun.output.contains("is not on network shop_a"));
         }
         assert!(refusals > 0);
     });

@@ -196,6 +196,8 @@ fn each_start_of_a_controlled_server_changes_the_caddyfile() {
             proxy.scene.set_health(server, Health::Healthy, false);
             assert_eq!(proxy.web("app").expect("it is listed").labels[block], snippet);
             snippets.push(snippet);
+            // The next container gets the same address.
+            proxy.scene.cluster.state.endpoints.remove(&server);
         }
         assert_ne!(snippets[0], snippets[1]);
     }
