@@ -171,7 +171,7 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
     let healthy = state.health.get(&body.id).map(|known| known.health == Health::Healthy);
     let is_usable =
         |alias: &&String| identity::is_name(alias) && state.may_name(endpoint.node, alias);
-    let container = Container {
+    let mut container = Container {
         name: details.name,
         image: Some(details.image).filter(|image| identity::is_image(image)).unwrap_or_default(),
         started_ms: details.started_unix_ms,
@@ -189,6 +189,8 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
         aliases: body.dns_aliases().filter(is_usable).take(MAX_ALIASES).cloned().collect(),
         is_stand_in: false,
     };
+    let snippet = caddy::reload_snippet(&container.labels, || body.id.to_string());
+    container.labels.extend(snippet);
     (details.id, container)
 }
 

@@ -204,6 +204,15 @@ fn each_start_of_a_controlled_server_changes_the_caddyfile() {
 }
 
 #[test]
+fn a_controlled_server_outside_a_stack_has_a_snippet_for_its_endpoint() {
+    let mut proxy = Proxy::new();
+    let server = proxy.start(1, "web-1", &[("caddy_controlled_server", "")]);
+    let snapshot = proxy.cache.compute(&proxy.scene.inputs());
+    let container = snapshot.networks["app"].containers.values().next().expect("it is listed");
+    assert_eq!(container.labels["caddy_999999"], format!("(overlayd_{server})"));
+}
+
+#[test]
 fn a_server_with_the_label_on_its_container_is_listed_before_it_is_healthy() {
     const LABEL: &str = "caddy_controlled_server";
     for draining in [false, true] {
