@@ -343,6 +343,33 @@ fn a_down_node_without_data_displaces_no_slot() {
 }
 
 #[test]
+fn a_scaled_up_owner_leaves_a_vacated_node_while_its_sidecars_wait_for_a_down_one() {
+    let shapes = [
+        (Shape::Nfs, 1, false),
+        (Shape::Nfs, 2, true),
+        (Shape::HostPort, 2, false),
+        (Shape::Cache, 1, false),
+    ];
+    let services = shapes.into_iter().enumerate().map(|(at, shape)| service(at, shape));
+    let rounds = [
+        Round { down: Some("h3"), ..Round::default() },
+        Round {
+            edits: vec![(0, Edit::Hostname(Some((false, "h1"))))],
+            killed_after: Some(5),
+            ..Round::default()
+        },
+        Round {
+            edits: vec![(0, Edit::Replicas(2))],
+            down: Some("h1"),
+            drained: Some("h3"),
+            vacates: true,
+            ..Round::default()
+        },
+    ];
+    check_rounds(Cluster::new(services), &rounds);
+}
+
+#[test]
 fn a_completed_replica_makes_no_room_for_another() {
     let edits = vec![(0, Edit::Cap(Some(1))), (0, Edit::Replicas(3))];
     let rounds = [Round::default(), Round { edits, down: Some("h2"), ..Round::default() }];

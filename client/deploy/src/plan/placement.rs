@@ -93,10 +93,7 @@ fn place_with<'a>(
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan)?;
         } else {
-            placer.fill(of, &(&usable & &placer.groups.containing(of.key).suited()));
-            placer.return_to_drained(of, &usable);
-            // The checks of the mounts and the image will say what such a node lacks.
-            placer.fill(of, &usable);
+            placer.fill_replicated(of, &usable);
             plan.blocked.extend(placer.settle_shortfall(of)?);
         }
         if of.service.exclusive == Some(FIXED_ADDRESS) && placer.assignments[of.key].len() > 1 {
@@ -312,6 +309,25 @@ impl<'a, 's> Placer<'a, 's> {
             && (!gains_mount || group_nodes.is_empty() || group_nodes.contains(node))
     }
 
+    /// Places the missing replicas: on suited nodes, then back on drained ones, then on any.
+    fn fill_replicated(&mut self, of: &Observed<'a>, usable: &Nodes<'a>) {
+        let suited = usable & &self.groups.containing(of.key).suited();
+        self.fill(of, &suited);
+        let had_joined = self.has_joined(of);
+        let placed = self.assignments[of.key].len();
+        self.return_to_drained(of, usable);
+        let returned = placed..self.assignments[of.key].len();
+        // The checks of the mounts and the image will say what such a node lacks.
+        self.fill(of, usable);
+        // If the group could spread only after a replica returned, its new node may have room for
+        // the returned replicas too.
+        if !had_joined && !returned.is_empty() && self.assignments[of.key].len() > returned.end {
+            self.assignments.entry(of.key).or_default().drain(returned);
+            self.fill(of, &suited);
+            self.return_to_drained(of, usable);
+        }
+    }
+
     /// Gives the replicas that found no room their places on drained nodes back, the best first.
     fn return_to_drained(&mut self, of: &Observed<'a>, usable: &Nodes<'a>) {
         let allowed = self.groups.containing(of.key).eligible.intersection(usable);
@@ -400,7 +416,7 @@ impl<'a, 's> Placer<'a, 's> {
         // A group spreads to another node only if every member has a replica left for it.
         let may_spread = members()
             .all(|member| self.missing(member) > occupied.len() - self.nodes(member.key).len());
-        let has_joined = self.nodes(of.key).iter().any(|node| !of.is_down(node));
+        let has_joined = self.has_joined(of);
         let starts_here = !of.spreads()
             && members().any(|member| member.replicas() == 1)
             && members()
@@ -428,6 +444,11 @@ impl<'a, 's> Placer<'a, 's> {
             (fits && (is_together || has_joined)).then_some((rank, node))
         });
         ranked.min().map(|(_, node)| node)
+    }
+
+    /// Whether the service has a replica slot on a reachable node.
+    fn has_joined(&self, of: &Observed<'a>) -> bool {
+        self.nodes(of.key).iter().any(|node| !of.is_down(node))
     }
 
     /// Whether a replica slot on `node` has the number of one of the service's host ports. Their
