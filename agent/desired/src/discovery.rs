@@ -189,6 +189,7 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
         aliases: body.dns_aliases().filter(is_usable).take(MAX_ALIASES).cloned().collect(),
         is_stand_in: false,
     };
+    // A Caddy that gets `task_labels` reads the service's snippet instead.
     let snippet = caddy::reload_snippet(&container.labels, || body.id.to_string());
     container.labels.extend(snippet);
     (details.id, container)
