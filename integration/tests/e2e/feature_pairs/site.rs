@@ -146,9 +146,14 @@ impl<'a> Site<'a> {
         self.lab.host(number.into())
     }
 
+    /// The model moves services away from their restrictions on purpose.
     fn apply(&self, file: &Value) -> Result<()> {
         let path = write(self.lab.host(1), "shop.yaml", &file.to_string())?;
-        self.lab.host(1).overlayd(&["apply", "--prune", "-f", &path])?.ok().map(drop)
+        self.lab
+            .host(1)
+            .overlayd(&["apply", "--prune", "--lift-restrictions", "-f", &path])?
+            .ok()
+            .map(drop)
     }
 
     fn configure_fast_path(&self, model: &Model, host: u8) -> Result<()> {
