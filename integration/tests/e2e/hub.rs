@@ -401,7 +401,8 @@ fn on_stable_paths(lab: &Lab, check: impl Fn() -> Result<String>) -> Result<Stri
 
 /// How often the agents have moved a tunnel to the hub or back.
 fn path_changes(lab: &Lab) -> Result<usize> {
-    let logs = lab.hosts().iter().map(Host::agent_log);
+    // A hub behind a firewall has an agent that the lab has not started. It moves no tunnel.
+    let logs = lab.hosts().iter().filter(|host| host.has_agent()).map(Host::agent_log);
     logs.map(|log| Ok(log?.matches("the tunnel to this peer").count())).sum()
 }
 
