@@ -69,7 +69,7 @@ fn killed_commands(lab: &Lab) -> Result<()> {
         finish(&fleet, laptop.spawn(&["up"])?, page)?;
 
         for (line, sign_of_life) in [
-            ("logs web --follow", "h2 web"),
+            ("logs web --follow", "h2 shop_web.h2"),
             ("service forward shop_web 0:80 --node h2", "127.0.0.1:"),
             ("events --since 1h --follow", "node h2 joined"),
             ("dashboard", "http://127.0.0.1:"),
