@@ -67,6 +67,8 @@ pub struct Verdicts {
     pub nodes: BTreeSet<NodeId>,
     /// The value of [`Unreachable::networks`].
     pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
+    /// The value of [`Unreachable::unproven`].
+    pub unproven: BTreeSet<(NodeId, NetworkId)>,
     /// The value of [`Unreachable::down_since`].
     pub down_since: BTreeMap<(NodeId, NetworkId), Instant>,
     /// The status of each tunnel.
@@ -368,13 +370,19 @@ impl Tracker {
                 report.settled.remove(&network);
             }
         }
+        let mut unproven = BTreeSet::new();
+        for tunnel in self.detector.pending().intersection(avoided) {
+            if !self.not_alive.contains_key(&tunnel.peer) {
+                unproven.extend(self.routers(*tunnel).map(|(id, _)| (tunnel.peer, id)));
+            }
+        }
         let mut down_since = BTreeMap::new();
         for tunnel in avoided {
             if let Some(since) = self.detector.down_since(*tunnel) {
                 down_since.extend(self.routers(*tunnel).map(|(id, _)| ((tunnel.peer, id), since)));
             }
         }
-        Verdicts { nodes, networks, down_since, report }
+        Verdicts { nodes, networks, unproven, down_since, report }
     }
 }
 

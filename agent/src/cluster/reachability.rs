@@ -271,7 +271,7 @@ impl Prober {
         &self,
         joined: &Joined,
         state: &ClusterState,
-        Verdicts { nodes, networks, down_since, report }: Verdicts,
+        Verdicts { nodes, networks, unproven, down_since, report }: Verdicts,
         ended: BTreeSet<EndpointId>,
     ) {
         let before = self.unreachable.borrow().clone();
@@ -296,12 +296,17 @@ impl Prober {
         try_other_addresses(joined, state, lost.iter());
 
         let has_changed = before.nodes != nodes || before.networks != networks;
-        if has_changed || before.ended != ended || before.down_since != down_since {
+        if has_changed
+            || before.ended != ended
+            || before.down_since != down_since
+            || before.unproven != unproven
+        {
             self.unreachable.send_modify(|current| {
                 let current = Arc::make_mut(current);
                 current.nodes = nodes;
                 current.networks = networks;
                 current.ended = ended;
+                current.unproven = unproven;
                 current.down_since = down_since;
             });
         }

@@ -29,7 +29,7 @@ pub fn has_swarm_socket(state: &ClusterState, node: NodeId) -> bool {
 
 /// What the socket shows on the node `local`.
 pub(super) fn view(state: &ClusterState, unreachable: &Unreachable, local: NodeId) -> Network {
-    let swarm = swarm::view(state, unreachable, None);
+    let swarm = swarm::view(state, &without_unproven(unreachable), None);
     let local = local.to_string();
     let mut containers = BTreeMap::new();
     for service in swarm.services.values() {
@@ -42,6 +42,16 @@ pub(super) fn view(state: &ClusterState, unreachable: &Unreachable, local: NodeI
     }
     let id = derived_id(state.id.as_bytes());
     Network { id, containers, swarm: Arc::new(swarm), ..Network::default() }
+}
+
+/// Ignores the tunnels that are not probed yet. A host gets those when it joins a network, which no
+/// reader uses at that time. The tasks behind them would lose their routes on all other networks too.
+fn without_unproven(unreachable: &Unreachable) -> Unreachable {
+    let mut proven = unreachable.clone();
+    for (peer, networks) in &mut proven.networks {
+        networks.retain(|network| !unreachable.unproven.contains(&(*peer, *network)));
+    }
+    proven
 }
 
 fn container(service: &Service, task: &Task) -> Container {

@@ -128,6 +128,20 @@ fn new_network_is_settled_by_a_reply_or_by_a_timeout() {
 }
 
 #[test]
+fn a_live_peers_new_tunnel_is_unproven_until_it_responds_or_fails() {
+    for (swim, expected) in [(MemberState::Alive, [2, 1, 0]), (MemberState::Suspect, [0; 3])] {
+        let mut scene = Scene::new(swim);
+        let plain = scene.plain;
+        scene.join(&[plain, scene.encrypted]);
+        let counts = [0, 1, 6].map(|seconds| {
+            scene.run(seconds, &[plain]);
+            scene.tracker.verdicts().unproven.len()
+        });
+        assert_eq!(counts, expected, "{swim:?}");
+    }
+}
+
+#[test]
 fn peer_that_joins_a_network_of_this_host_is_used_at_once() {
     let mut scene = Scene::new(MemberState::Alive);
     let (peer, plain) = (scene.peer, scene.plain);

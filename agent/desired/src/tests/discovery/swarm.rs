@@ -87,6 +87,19 @@ fn an_unreachable_hosts_task_is_shut_down_and_keeps_its_slot() {
 }
 
 #[test]
+fn a_task_keeps_running_until_a_new_tunnel_has_failed_its_probes() {
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[]);
+    proxy.start(1, "web-1", &[]);
+    let peer = proxy.scene.cluster.node(1);
+    proxy.unreachable.networks.insert(peer, [proxy.app].into());
+    proxy.unreachable.unproven.insert((peer, proxy.app));
+    assert!(proxy.web(SWARM_SOCKET).expect("it is listed").tasks[0].is_running);
+    proxy.unreachable.unproven.clear();
+    assert!(!proxy.web(SWARM_SOCKET).expect("it is listed").tasks[0].is_running);
+}
+
+#[test]
 fn only_a_service_that_swarm_would_serve_gets_a_stand_in() {
     for (label, replicas, expected) in [(PORT, 1, true), (PORT, 0, false), ("other", 1, false)] {
         let mut proxy = Proxy::new();
