@@ -17,6 +17,9 @@ use super::plan::Step;
 use super::traffic::{Probe, Traffic};
 use crate::services::write;
 
+/// The model changes a service's networks without regard to its restrictions.
+const LIFT: &[&str] = &["--lift-restrictions"];
+
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 const SOON: Duration = Duration::from_secs(20);
 
@@ -40,8 +43,9 @@ impl<'a> Site<'a> {
         // The first network must be the older one, so it is applied alone.
         let front = &model.compose_file()["networks"]["front"];
         let services = json!({SERVICES[0]: {"networks": ["front"]}});
-        site.apply(&json!({"name": "shop", "networks": {"front": front}, "services": services}))?;
-        site.apply(&model.compose_file())?;
+        let first = json!({"name": "shop", "networks": {"front": front}, "services": services});
+        site.apply(&first, &[])?;
+        site.apply(&model.compose_file(), LIFT)?;
         site.count_cleartext(model)?;
         site.settle(model)?;
         (0..model.containers.len()).try_for_each(|index| site.run_container(model, index))?;
@@ -58,9 +62,9 @@ impl<'a> Site<'a> {
             }
             Step::EditService(..)
             | Step::EditNetwork(..)
-            | Step::Move(..)
             | Step::Remove { by_pruning: true, .. }
-            | Step::Restore(_) => self.apply(&model.compose_file())?,
+            | Step::Restore(_) => self.apply(&model.compose_file(), &[])?,
+            Step::Move(..) => self.apply(&model.compose_file(), LIFT)?,
             Step::Start(_) => self.run_container(model, model.containers.len() - 1)?,
             Step::Drain { container, is_drained } => {
                 let (service, name) = (
@@ -146,12 +150,11 @@ impl<'a> Site<'a> {
         self.lab.host(number.into())
     }
 
-    /// The model moves services away from their restrictions on purpose.
-    fn apply(&self, file: &Value) -> Result<()> {
+    fn apply(&self, file: &Value, flags: &[&str]) -> Result<()> {
         let path = write(self.lab.host(1), "shop.yaml", &file.to_string())?;
         self.lab
             .host(1)
-            .overlayd(&["apply", "--prune", "--lift-restrictions", "-f", &path])?
+            .overlayd(&[&["apply", "--prune", "-f", &path], flags].concat())?
             .ok()
             .map(drop)
     }
