@@ -21,7 +21,8 @@ pub struct Unreachable {
     /// Other peers, each with the networks on which it is unreachable, for example because one
     /// tunnel port is blocked.
     pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
-    /// Those entries of `networks` that only await the first probe of a new tunnel to a live peer.
+    /// Those entries of `networks` that only await a new tunnel's first reply. Peers whose agent is
+    /// down or unknown have none.
     pub unproven: BTreeSet<(NodeId, NetworkId)>,
     /// When the tunnel to a peer on a network failed its probes. Peers that are avoided only
     /// because of SWIM or a flap penalty are not listed.

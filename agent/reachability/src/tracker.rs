@@ -372,7 +372,8 @@ impl Tracker {
         }
         let mut unproven = BTreeSet::new();
         for tunnel in self.detector.pending().intersection(avoided) {
-            if !self.not_alive.contains_key(&tunnel.peer) {
+            let swim = self.not_alive.get(&tunnel.peer);
+            if matches!(swim, None | Some(MemberState::Suspect)) && !nodes.contains(&tunnel.peer) {
                 unproven.extend(self.routers(*tunnel).map(|(id, _)| (tunnel.peer, id)));
             }
         }

@@ -178,6 +178,7 @@ impl Prober {
                 if is_alone {
                     verdicts.nodes.extend(state.nodes.keys().filter(|node| **node != joined.id));
                     verdicts.networks.clear();
+                    verdicts.unproven.clear();
                 }
                 self.publish(joined, &state, verdicts, ended.keys().copied().collect());
             }

@@ -44,14 +44,14 @@ pub(super) fn view(state: &ClusterState, unreachable: &Unreachable, local: NodeI
     Network { id, containers, swarm: Arc::new(swarm), ..Network::default() }
 }
 
-/// Ignores the tunnels that are not probed yet. A host gets those when it joins a network, which no
-/// reader uses at that time. The tasks behind them would lose their routes on all other networks too.
+/// Ignores the tunnels that await their first reply, as when this host joins a network. The tasks
+/// behind them would otherwise lose their routes on all other networks too.
 fn without_unproven(unreachable: &Unreachable) -> Unreachable {
-    let mut proven = unreachable.clone();
-    for (peer, networks) in &mut proven.networks {
+    let mut remaining = unreachable.clone();
+    for (peer, networks) in &mut remaining.networks {
         networks.retain(|network| !unreachable.unproven.contains(&(*peer, *network)));
     }
-    proven
+    remaining
 }
 
 fn container(service: &Service, task: &Task) -> Container {

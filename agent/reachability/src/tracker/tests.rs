@@ -129,7 +129,11 @@ fn new_network_is_settled_by_a_reply_or_by_a_timeout() {
 
 #[test]
 fn a_live_peers_new_tunnel_is_unproven_until_it_responds_or_fails() {
-    for (swim, expected) in [(MemberState::Alive, [2, 1, 0]), (MemberState::Suspect, [0; 3])] {
+    for (swim, expected) in [
+        (MemberState::Alive, [2, 1, 0]),
+        (MemberState::Suspect, [2, 1, 0]),
+        (MemberState::Down, [0; 3]),
+    ] {
         let mut scene = Scene::new(swim);
         let plain = scene.plain;
         scene.join(&[plain, scene.encrypted]);
