@@ -18,7 +18,21 @@ impl Lab {
     /// # Errors
     /// A scenario fails or does not run. The error has the guest's output.
     pub fn in_a_guest(&self, scenarios: &[(&str, Feature)]) -> Result<()> {
+        self.run_guest(&[], scenarios)
+    }
+
+    /// As [`Self::in_a_guest`], but the guest's clock counts instructions. That takes about twice as
+    /// long, and the agents' timeouts then do not depend on this machine's speed.
+    ///
+    /// # Errors
+    /// A scenario fails or does not run.
+    pub fn in_a_guest_with_icount(&self, scenarios: &[(&str, Feature)]) -> Result<()> {
+        self.run_guest(&["--icount"], scenarios)
+    }
+
+    fn run_guest(&self, flags: &[&str], scenarios: &[(&str, Feature)]) -> Result<()> {
         let mut command = self.command(concat!(env!("CARGO_MANIFEST_DIR"), "/guest.sh"));
+        command.args(flags);
         if scenarios.iter().any(|(_, feature)| *feature == Feature::Virtio) {
             command.arg("--bridge").arg(self.fabric().path());
         }

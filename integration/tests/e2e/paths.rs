@@ -48,7 +48,13 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new(IN_KERNEL[1], 3, |lab| mixed::both_ports(with_wireguard(lab, "kernel")?))
             .needs(&in_kernel),
         Scenario::new("paths::by_the_kernel_of_a_guest", 0, |lab| {
-            lab.in_a_guest(&IN_KERNEL.map(|name| (name, Feature::Wireguard)))
+            lab.in_a_guest(&[(IN_KERNEL[0], Feature::Wireguard)])
+        })
+        .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
+        .full_tier(),
+        // Three emulated hosts cannot finish `overlayd test` within its 20 s of real time.
+        Scenario::new("paths::mixed_by_the_kernel_of_a_guest", 0, |lab| {
+            lab.in_a_guest_with_icount(&[(IN_KERNEL[1], Feature::Wireguard)])
         })
         .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
         .full_tier(),
