@@ -52,7 +52,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
         .full_tier(),
-        // Three emulated hosts cannot finish `overlayd test` within its 20 s of real time.
+        // On a slow machine, three emulated hosts exceed the 20 s timeout of `overlayd test`.
         Scenario::new("paths::mixed_by_the_kernel_of_a_guest", 0, |lab| {
             lab.in_a_guest_with_icount(&[(IN_KERNEL[1], Feature::Wireguard)])
         })
