@@ -4,6 +4,8 @@
 //! containers after a boot. A file is therefore found by its content. A container can write to its
 //! own file, so reads are bounded, and every file that matches is edited, not only the first.
 
+mod gate;
+
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,6 +15,8 @@ use std::path::{Path, PathBuf};
 use keeper::process::{Process, ProcessExt as _};
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
+
+pub(crate) use self::gate::{Gate, Hold};
 
 /// A container's `/etc/hosts`.
 #[derive(Clone, Debug)]
@@ -25,7 +29,7 @@ pub(crate) struct HostsFile {
 
 /// A change to the lines that map a container's host name to one of its endpoints. Docker's entries
 /// for `extra_hosts` and all other lines stay.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Edit {
     /// Writes `ipv4` in dotted form, and removes the line of `omitted`.
     Correct { ipv4: Ipv4Addr, omitted: Option<Ipv6Addr> },
@@ -59,18 +63,21 @@ impl HostsFile {
         // A container that has never started has no file.
         let Some(before) = read(&self.path()) else { return Ok(false) };
         self.edited_size = before.len() as u64;
-        if !lines(&before).filter_map(entry).any(|(address, _)| edit.concerns(address)) {
-            return Ok(false);
-        }
-        let hostname = read(&self.directory.join("hostname"));
-        let Some(after) = edit.apply(&before, hostname.as_deref()) else { return Ok(false) };
+        let Some(after) = self.edited(&before, edit) else { return Ok(false) };
         if after != before {
-            let file = open(&self.path(), OFlags::WRONLY)?;
-            file.write_all_at(&after, 0)?;
+            overwrite(&open(&self.path(), OFlags::WRONLY)?, &after)?;
             self.edited_size = after.len() as u64;
-            file.set_len(self.edited_size)?;
         }
         Ok(true)
+    }
+
+    /// The file's `content` after an edit, if it lists the endpoint.
+    fn edited(&self, content: &[u8], edit: Edit) -> Option<Vec<u8>> {
+        if !lines(content).filter_map(entry).any(|(address, _)| edit.concerns(address)) {
+            return None;
+        }
+        let hostname = read(&self.directory.join("hostname"));
+        edit.apply(content, hostname.as_deref())
     }
 
     fn path(&self) -> PathBuf {
@@ -150,12 +157,20 @@ fn open(path: &Path, access: OFlags) -> io::Result<File> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
-/// Reads a whole file, unless it is larger than [`MAX_BYTES`].
 fn read(path: &Path) -> Option<Vec<u8>> {
+    read_rest(&open(path, OFlags::RDONLY).ok()?)
+}
+
+/// Reads to the end of a file, unless that is more than [`MAX_BYTES`].
+fn read_rest(file: &File) -> Option<Vec<u8>> {
     let mut content = Vec::new();
-    let file = open(path, OFlags::RDONLY).ok()?;
     file.take(MAX_BYTES as u64 + 1).read_to_end(&mut content).ok()?;
     (content.len() <= MAX_BYTES).then_some(content)
+}
+
+fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
+    file.write_all_at(content, 0)?;
+    file.set_len(content.len() as u64)
 }
 
 fn lines(hosts: &[u8]) -> impl Iterator<Item = &[u8]> {

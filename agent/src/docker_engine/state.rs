@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Duration, Instant, sleep};
 use tracing::debug;
 
-use super::hosts_file::HostsFile;
+use super::hosts_file::{Gate, HostsFile};
 use super::requester::Requesters;
 use super::startup::Startup;
 use super::suspect::Suspect;
@@ -49,6 +49,8 @@ pub(crate) struct DockerState {
     /// The endpoints that are joining a container, each with the `/etc/hosts` files that list it,
     /// once those are found. The lock is held while a file is edited, and no other is taken then.
     pub(crate) joining: Mutex<BTreeMap<EndpointId, Vec<HostsFile>>>,
+    /// Started when the first container needs it. `None` if that has failed.
+    pub(crate) hosts_gate: OnceLock<Option<Arc<Gate>>>,
     /// The endpoints that have left their sandbox. Docker removes their interfaces, and deletes
     /// the endpoints or joins them again afterwards.
     pub(crate) left: watch::Sender<BTreeSet<EndpointId>>,

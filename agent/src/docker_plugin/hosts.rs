@@ -8,10 +8,11 @@
 //! | Docker | Writes the lines | The correction |
 //! |---|---|---|
 //! | All | After `Join` | In `EndpointOperInfo`, which Docker waits for before it starts the process |
-//! | 26 and 27 | Again after it has created the sandbox, with no call to the plugin | By polling, so it races with the process |
+//! | 26 and 27 | Again after it has created the sandbox, with no call to the plugin | By the [`Gate`], when the process opens the file |
 //!
 //! Before version 28, Docker skips `EndpointOperInfo` if another network has the container's ports.
-//! Polling covers that too.
+//! The gate covers that too. Polling finds the file and corrects it if no process opens it. On a
+//! kernel without fanotify's permission events, only polling remains, which races with the process.
 //!
 //! Only a joining endpoint is corrected. A server that already runs may have bound the address that
 //! its host name had at its start.
@@ -25,21 +26,34 @@ use std::time::Duration;
 
 use desired::local::PersistentState;
 use gossip::EndpointId;
+use keeper::process::Process;
 use overlay::kernel::netns::Netns;
 use requests::networks::has_ipv4_only_hostname;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::docker_engine::Containers;
-use crate::docker_engine::hosts_file::{self, Edit, HostsFile};
+use crate::docker_engine::hosts_file::{self, Edit, Gate, Hold, HostsFile};
 use crate::state::Agent;
 
 /// Corrects a joining endpoint's lines from now until Docker lists its container as running.
 pub(super) async fn begin(agent: &Arc<Agent>, id: EndpointId, sandbox_key: &str) {
     agent.docker.joining.lock().await.insert(id, Vec::new());
     let has_sandbox = Netns::open(Path::new(sandbox_key)).is_ok();
-    tokio::spawn(follow_start(agent.clone(), id, has_sandbox));
+    let hold = if has_sandbox { None } else { hold_gate(agent, id).await };
+    tokio::spawn(follow_start(agent.clone(), id, has_sandbox, hold));
+}
+
+/// Makes every `open` of the joining container's file wait for the correction.
+async fn hold_gate(agent: &Agent, id: EndpointId) -> Option<Hold> {
+    let edit = correction(agent, id)?;
+    let log = |error: &io::Error| debug!(%error, "/etc/hosts is corrected only by polling");
+    let gate =
+        agent.docker.hosts_gate.get_or_init(|| Gate::start().inspect_err(log).ok()).clone()?;
+    let daemon_pid = daemon(agent, id).and_then(|daemon| daemon.pid.try_into().ok());
+    let held = in_root_dir(agent, id, move |root_dir| gate.hold(root_dir, daemon_pid, edit));
+    held.await.inspect_err(log).ok()
 }
 
 /// Corrects an endpoint's lines, if it is joining.
@@ -62,7 +76,12 @@ pub(super) async fn remove_address(agent: &Agent, id: EndpointId) {
     apply(agent, id, Edit::Remove(ipv4), Vec::new()).await;
 }
 
-async fn follow_start(agent: Arc<Agent>, id: EndpointId, has_sandbox: bool) {
+async fn follow_start(
+    agent: Arc<Agent>,
+    id: EndpointId,
+    has_sandbox: bool,
+    mut hold: Option<Hold>,
+) {
     let mut containers = agent.docker.containers.subscribe();
     let is_listed = |all: &Option<Containers>| all.iter().any(|all| all.contains_key(&id));
     let listed = async { containers.wait_for(is_listed).await.is_ok() };
@@ -75,12 +94,19 @@ async fn follow_start(agent: Arc<Agent>, id: EndpointId, has_sandbox: bool) {
         }
         pending().await
     };
+    let releasing = async {
+        sleep(MAX_HOLD).await;
+        hold.take();
+        pending().await
+    };
     tokio::select! {
         // cancel-safe: watches
         _ = listed => {}
         _ = deleted => {}
         // cancel-safe: an edit that has begun runs to its end
         () = polling => {}
+        // cancel-safe: a timer
+        () = releasing => {}
     }
     // The last correction ignores the known files, because they may be other containers'.
     let known = agent.docker.joining.lock().await.get_mut(&id).map(take).unwrap_or_default();
@@ -137,26 +163,43 @@ fn correction(agent: &Agent, id: EndpointId) -> Option<Edit> {
 /// is only logged, because most containers work without the edit.
 async fn apply(agent: &Agent, id: EndpointId, edit: Edit, known: Vec<HostsFile>) -> Vec<HostsFile> {
     let container = agent.docker.containers.borrow().as_ref().and_then(|all| all.get(&id).cloned());
-    let daemon = agent.local.state().engines.get(&id).and_then(|engine| engine.daemon);
-    let reported: Option<PathBuf> = agent.docker.root_dir.lock().clone();
-    let edited = spawn_blocking(move || {
-        let root_dir = daemon.and_then(hosts_file::root_dir).or(reported);
-        let root_dir = root_dir.ok_or_else(|| io::Error::other("its location is unknown"))?;
+    let edited = in_root_dir(agent, id, move |root_dir| {
         let candidates = match container {
             _ if !known.is_empty() => known,
-            Some(container) => vec![HostsFile::for_container(&root_dir, &container.id)],
-            None => HostsFile::all(&root_dir)?,
+            Some(container) => vec![HostsFile::for_container(root_dir, &container.id)],
+            None => HostsFile::all(root_dir)?,
         };
-        io::Result::Ok(edit.apply_to_all(candidates))
+        Ok(edit.apply_to_all(candidates))
     });
-    edited.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
+    edited.await.unwrap_or_else(|error| {
         let endpoint = id.short();
         warn!(%endpoint, %error, "cannot edit a container's /etc/hosts in Docker's data directory");
         Vec::new()
     })
 }
 
+fn daemon(agent: &Agent, id: EndpointId) -> Option<Process> {
+    agent.local.state().engines.get(&id)?.daemon
+}
+
+/// Runs blocking `work` in the data directory of an endpoint's Docker daemon.
+async fn in_root_dir<T: Send + 'static>(
+    agent: &Agent,
+    id: EndpointId,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let daemon = daemon(agent, id);
+    let reported: Option<PathBuf> = agent.docker.root_dir.lock().clone();
+    let done = spawn_blocking(move || {
+        let root_dir = daemon.and_then(hosts_file::root_dir).or(reported);
+        work(&root_dir.ok_or_else(|| io::Error::other("its location is unknown"))?)
+    });
+    done.await?
+}
+
 /// Docker takes longer than two polls from its last write to the start of the process.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Bounds the polling after a boot, when Docker lists no container until it has started all.
 const POLL_DURATION: Duration = Duration::from_secs(10);
+/// Bounds the time in which containers depend on the agent to open their files.
+const MAX_HOLD: Duration = Duration::from_secs(30);

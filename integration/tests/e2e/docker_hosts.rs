@@ -1,9 +1,12 @@
 //! The lines for a container's own host name in `/etc/hosts`, through its restarts and networks.
 
 use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Lab, Scenario, eventually, eventually_equals};
+use serde_json::json;
 
 use crate::docker::TIMEOUT;
 
@@ -17,6 +20,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("docker_hosts::own_name_on_current_docker", 1, current_docker)
             .full_tier()
             .needs(&current),
+        Scenario::new("docker_hosts::process_waits_for_a_stalled_agent", 1, stalled_agent)
+            .full_tier()
+            .needs(&needs),
     ]
 }
 
@@ -87,6 +93,43 @@ fn own_name(lab: &Lab, engine: &Engine<'_>) -> Result<()> {
     host.start_agent(&[])?;
     engine.daemon()?;
     expect("/tmp/first", &both)
+}
+
+/// The agent stalls after Docker's last call to it, as on an overloaded host. The bridge has the
+/// container's ports, so Docker before 28 may not ask for the endpoint's information.
+fn stalled_agent(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let engine = Engine::start(host)?;
+    lab.form_cluster()?;
+    host.overlayd(&words("network create app --subnet 10.71.0.0/24 --internal"))?.ok()?;
+    engine.has_network("app")?;
+
+    let agent = host.agent_pid()?;
+    let runtime = engine.at("stalling-runc");
+    let script = format!(
+        r#"#!/bin/sh
+case " $* " in *" create "*)
+    kill -STOP {agent}
+    (sleep 3; kill -CONT {agent}) </dev/null >/dev/null 2>&1 &
+esac
+exec runc "$@"
+"#
+    );
+    fs::write(&runtime, script)?;
+    fs::set_permissions(&runtime, Permissions::from_mode(0o755))?;
+    engine.stop()?;
+    let config = json!({"runtimes": {"stalling": {"path": runtime}}});
+    fs::write(engine.at("daemon.json"), config.to_string())?;
+    engine.daemon()?;
+
+    let create = "create --name web --hostname own --domainname example --runtime stalling \
+                  --publish 80 image busybox cat /etc/hosts";
+    engine.docker(&words(create))?;
+    engine.docker(&words("network connect --ip 10.71.0.9 app web"))?;
+    let hosts = engine.docker(&words("start --attach web"))?;
+    let own = own_addresses(&hosts);
+    ensure!(own.contains("10.71.0.9") && !own.iter().any(|own| own.contains(':')), "{hosts}");
+    Ok(())
 }
 
 fn own_addresses(hosts: &str) -> BTreeSet<String> {
