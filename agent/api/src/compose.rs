@@ -94,6 +94,20 @@ pub fn reserved_addresses(labels: &BTreeMap<String, String>) -> impl Iterator<It
     listed.filter_map(|address| address.parse().ok())
 }
 
+/// The [`ADDRESS_HOLDER`] of a node's replica without a slot, counted from 1.
+pub fn slotless_holder(number: u32) -> String {
+    if number == 1 { FIRST_HOLDER.to_owned() } else { format!("{HOLDER_PREFIX}{number}") }
+}
+
+/// Whether `holder` is a slot or a [`slotless_holder`]. Any other is a container's unique tag, which
+/// the requests of its siblings cannot list before that container exists.
+pub fn is_numbered_holder(holder: &str) -> bool {
+    holder == FIRST_HOLDER || holder.trim_start_matches(HOLDER_PREFIX).parse::<u32>().is_ok()
+}
+
+const FIRST_HOLDER: &str = "only";
+const HOLDER_PREFIX: &str = "extra-";
+
 /// The name of a replica or a standby. It is displayed as `stack ps` lists it: `shop_db.2`,
 /// `shop_web.standby`, or `shop_web.h1` without a slot.
 #[derive(Clone, Copy, Debug, Default)]

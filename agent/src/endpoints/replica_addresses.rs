@@ -68,6 +68,11 @@ pub(crate) async fn reserve(
     let has_networks =
         |state: &ClusterState| request.networks.iter().all(|id| state.find_network(id).is_some());
     drop(timeout(NETWORK_DELAY, states.wait_for(|state| has_networks(state))).await);
+    if !request.siblings.is_empty() {
+        let store = &joined.host.replica_addresses;
+        let stored = store.take_over(holder.clone(), request.siblings.clone()).await;
+        stored.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
+    }
     let state = joined.state();
     let mut reserved = ReplicaAddresses::default();
     for id in &request.networks {

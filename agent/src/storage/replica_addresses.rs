@@ -3,7 +3,7 @@
 //! The labels of the containers repeat them, so a missing or damaged file is rebuilt once Docker
 //! responds. The file covers the time before that, and the replicas whose containers were pruned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allocator::Allocator;
+use api::compose::is_numbered_holder;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -92,6 +93,19 @@ impl ReplicaAddressStore {
         .await
     }
 
+    /// Gives `holder` the addresses of a pruned replica, unless it has some already.
+    /// `siblings` names the replicas that keep theirs.
+    ///
+    /// # Errors
+    /// The file cannot be written. Nothing has changed.
+    pub(crate) async fn take_over(
+        &self,
+        holder: Holder,
+        siblings: BTreeSet<String>,
+    ) -> io::Result<()> {
+        self.replace(move |entries| taken_over(entries.holders.clone(), &holder, &siblings)).await
+    }
+
     /// Reserves the addresses that containers have. It releases any other, unless that was requested
     /// recently or its holder `is_expected`.
     ///
@@ -150,6 +164,24 @@ impl Entries {
     }
 }
 
+/// The reservations after [`ReplicaAddressStore::take_over`].
+fn taken_over(mut holders: Holders, successor: &Holder, siblings: &BTreeSet<String>) -> Holders {
+    if holders.values().any(|holder| holder == successor) {
+        return holders;
+    }
+    let is_pruned = |holder: &&Holder| {
+        successor.is_service(Some(&holder.project), Some(&holder.service))
+            && is_numbered_holder(&holder.replica)
+            && !siblings.contains(&holder.replica)
+    };
+    if let Some(pruned) = holders.values().find(is_pruned).cloned() {
+        for holder in holders.values_mut().filter(|holder| **holder == pruned) {
+            holder.clone_from(successor);
+        }
+    }
+    holders
+}
+
 fn service_names(holders: &Holders) -> BTreeMap<IpAddr, String> {
     holders.iter().map(|(address, holder)| (*address, holder.service_name())).collect()
 }
@@ -178,5 +210,26 @@ mod tests {
         assert_eq!(entries.retained(one.clone(), |_| false, now), one);
         assert_eq!(entries.retained(none(), |_| false, now), none(), "its container is gone");
         assert_eq!(Entries::default().retained(one.clone(), |_| false, now), one, "a lost file");
+    }
+
+    #[test]
+    fn replica_takes_over_all_addresses_of_one_pruned_replica() {
+        let holder = |service: &str, replica: &str| Holder {
+            project: "shop".into(),
+            service: service.into(),
+            replica: replica.into(),
+        };
+        let holders = |of_db: [&str; 5]| {
+            let mut all = vec![holder("cache", "extra-3")];
+            all.extend(of_db.map(|replica| holder("db", replica)));
+            Holders::from_iter((2..).map(|last| IpAddr::from([10, 0, 0, last])).zip(all))
+        };
+        let siblings = BTreeSet::from(["only".to_owned(), "extra-2".to_owned()]);
+        let successor = holder("db", "only");
+
+        let before = holders(["0123456789abcdef", "extra-2", "extra-3", "extra-4", "extra-3"]);
+        let after = holders(["0123456789abcdef", "extra-2", "only", "extra-4", "only"]);
+        assert_eq!(taken_over(before, &successor, &siblings), after);
+        assert_eq!(taken_over(after.clone(), &successor, &siblings), after, "a repeated request");
     }
 }

@@ -19,6 +19,10 @@ pub struct ReplicaAddressRequest {
     /// The addresses of the container that it replaces. It keeps those that are available.
     #[serde(default)]
     pub previous: BTreeSet<IpAddr>,
+    /// The service's replicas on the node. If this is set, a replica with no reservation takes over
+    /// that of an unlisted one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub siblings: BTreeSet<String>,
 }
 
 /// The reserved addresses of a replica.

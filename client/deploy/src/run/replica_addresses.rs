@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ptr;
 
-use api::compose::{ADDRESS_HOLDER, reserved_addresses};
+use api::compose::{ADDRESS_HOLDER, reserved_addresses, slotless_holder};
 use api::error::Failure;
 use api::types::ReplicaAddressRequest;
 use codes::ErrorCode;
@@ -76,6 +76,7 @@ impl<'a> NewReplica<'a> {
             replica: self.holder(),
             networks,
             previous: self.predecessor().map(previous).unwrap_or_default(),
+            siblings: self.siblings(),
         })
     }
 
@@ -97,9 +98,15 @@ impl<'a> NewReplica<'a> {
         preferred.filter(|holder| !self.is_in_use(holder)).unwrap_or_else(|| self.tag.to_owned())
     }
 
-    /// Names a replica that has no slot and inherits no holder. Such replicas take the first holders
-    /// that are unused on the node, so one that was pruned gets its holder again.
+    /// The holder of a replica that has no slot and inherits none.
     fn free_holder(self) -> Option<String> {
+        let mut named = self.free_holders().into_iter();
+        named.find(|(step, _)| ptr::eq(*step, self.step)).map(|(_, holder)| holder)
+    }
+
+    /// Names the node's replicas that have no slot and inherit no holder. They take the first
+    /// holders that are unused there.
+    fn free_holders(self) -> Vec<(&'a Step, String)> {
         let mut used = BTreeSet::<&str>::new();
         let mut unnamed = Vec::<&Step>::new();
         for step in &self.plan.steps {
@@ -121,9 +128,19 @@ impl<'a> NewReplica<'a> {
             let id = predecessor(step).map(|old| &old.id);
             (id.is_none(), id)
         });
-        let rank = unnamed.iter().position(|step| ptr::eq(*step, self.step))?;
-        let holders = (1..).map(slotless_holder);
-        holders.filter(|holder| !used.contains(holder.as_str())).nth(rank)
+        let free = (1..).map(slotless_holder).filter(|holder| !used.contains(holder.as_str()));
+        unnamed.into_iter().zip(free).collect()
+    }
+
+    /// The holders on the node, if this replica may stand in for a pruned one without a slot. That
+    /// one's holder is not always the first unused, because a scale-down leaves gaps.
+    fn siblings(self) -> BTreeSet<String> {
+        if self.slot.is_some() || self.predecessor().is_some() {
+            return BTreeSet::new();
+        }
+        let own = self.containers().iter().filter(|other| other.service == self.service.key);
+        let existing = own.filter_map(|other| other.label(ADDRESS_HOLDER)).map(str::to_owned);
+        existing.chain(self.free_holders().into_iter().map(|(_, holder)| holder)).collect()
     }
 
     /// Whether a container that may still run at the replica's start has the holder's addresses.
@@ -146,11 +163,6 @@ fn predecessor(step: &Step) -> Option<&Container> {
 
 fn inherited_holder(step: &Step) -> Option<&str> {
     predecessor(step)?.label(ADDRESS_HOLDER)
-}
-
-/// The holder of a node's replica without a slot, counted from 1. Labels store these names.
-fn slotless_holder(number: u32) -> String {
-    if number == 1 { "only".to_owned() } else { format!("extra-{number}") }
 }
 
 /// The service's cluster networks, except for those on which its files state an address.

@@ -15,6 +15,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::replicas_keep_their_addresses_on_current_docker", 2, current_docker)
             .full_tier()
             .needs(&current),
+        scenario("stack::pruned_replica_keeps_its_address_after_a_scale_down", 1, scale_down)
+            .full_tier(),
     ]
 }
 
@@ -96,6 +98,46 @@ fn keeps_addresses(fleet: &Fleet<'_>) -> Result<()> {
     })?;
     fleet.overlayd(1, &["stack", "rm", "shop"])?.ok()?;
     fleet.engines.iter().try_for_each(|engine| is_reserved(engine, "shop", false))
+}
+
+/// Compose's replicas have no slots. The first is scaled away, and the second is then pruned.
+fn scale_down(lab: &Lab) -> Result<()> {
+    let stack = |replicas: u32| {
+        format!(
+            "services:
+  db:
+    <<: *idle
+    volumes: ['data:/data']
+    deploy: {{replicas: {replicas}, update_config: {{monitor: 100ms}}}}
+volumes: {{data: {{}}}}
+"
+        )
+    };
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    let running = |holder: &str| {
+        let filter = format!("label=io.overlayd.address-holder{holder}");
+        engine.docker(&["ps", "--quiet", "--filter", &filter])
+    };
+    let addresses_of = |id: &str| {
+        let format =
+            "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.GlobalIPv6Address}}{{end}}";
+        engine.docker(&["inspect", "--format", format, id])
+    };
+    fleet.up(&stack(2))?.ok()?;
+    let (first, second) = (running("=only")?, running("=extra-2")?);
+    let before = addresses_of(&second)?;
+    engine.docker(&["stop", &first])?;
+    fleet.up(&stack(1))?.ok()?;
+    ensure!(running("")? == second, "the running replica was scaled away");
+    is_reserved(engine, "only", false)?;
+
+    engine.docker(&["stop", &second])?;
+    engine.docker(&["container", "prune", "--force"])?;
+    fleet.up(&stack(1))?.ok()?;
+    let after = addresses_of(&running("")?)?;
+    ensure!(after == before, "{before} became {after}");
+    Ok(())
 }
 
 /// Stops and prunes a replica, while others try to get its address. Returns that address.
