@@ -134,10 +134,12 @@ pub(crate) fn describe(
         }
         for (node, storage) in storage.iter().filter(|(node, _)| planned.bases.contains_key(*node))
         {
-            for service in instances(service, planned, world, node) {
+            for slot in instance_slots(service, planned, node) {
+                let task = Task::planned(&world.nodes[node], slot);
+                let service = instance(service, task);
                 check_settings(&service, scope, node, storage, &mut report);
                 if is_fresh(planned, world, node) {
-                    check_data(&service, planned, world, scope, node, storage, &mut report);
+                    check_data(&service, planned, world, scope, task, storage, &mut report);
                 }
             }
         }
@@ -193,11 +195,15 @@ pub(crate) fn instances<'a>(
     world: &World,
     node: &str,
 ) -> Vec<Cow<'a, Service>> {
-    let slots = if service.uses_slot { planned.slots_on(node) } else { [None].into() };
-    slots
+    instance_slots(service, planned, node)
         .into_iter()
         .map(|slot| instance(service, Task::planned(&world.nodes[node], slot)))
         .collect()
+}
+
+/// The slots on `node`, or only `None` if the service's templates do not use them.
+fn instance_slots(service: &Service, planned: &ServicePlan, node: &str) -> BTreeSet<Option<u32>> {
+    if service.uses_slot { planned.slots_on(node) } else { [None].into() }
 }
 
 /// The named volumes and the host paths of a new container. Relative paths start at `base`.
@@ -279,18 +285,23 @@ fn check_settings(
     }
 }
 
-/// Reports the empty mounts of a service that has no container on `node`.
+/// Reports the empty mounts of a task on a node where its service has no container.
 fn check_data(
     service: &Service,
     planned: &ServicePlan,
     world: &World,
     scope: &Scope,
-    node: &str,
+    task: Task<'_>,
     storage: &Storage,
     report: &mut Report,
 ) {
+    let node = task.node.name.as_str();
     let is_known = recorded_data(planned, world).next().is_some();
-    let former = former_nodes(planned, world, node);
+    let former = if is_added_slot(planned, world, task.slot) {
+        Vec::new()
+    } else {
+        former_nodes(planned, world, node)
+    };
     let base = &planned.bases[node];
     let wanted = mounted::wanted(service, base).into_iter();
     for (target, mount) in wanted.filter(|(target, _)| !service.deploy.is_portable(target)) {
@@ -377,6 +388,13 @@ fn is_fresh(planned: &ServicePlan, world: &World, node: &str) -> bool {
     let mut here = observed::containers(world).filter(|container| container.node == node);
     planned.creates_on(node)
         && !here.any(|container| container.service.eq_ignore_ascii_case(&planned.key))
+}
+
+/// Whether a slot is new, and replaces none of the recorded ones. It has no data to lose.
+fn is_added_slot(planned: &ServicePlan, world: &World, slot: Option<u32>) -> bool {
+    let Some((record, slot)) = world.deployments.get(&planned.key).zip(slot) else { return false };
+    let stays = |(other, node): (&u32, &String)| planned.after.slots.get(other) == Some(node);
+    !record.slots.is_empty() && !record.slots.contains_key(&slot) && record.slots.iter().all(stays)
 }
 
 /// The containers that are replaced, each with its successor.

@@ -231,3 +231,19 @@ fn a_restart_of_one_slot_needs_only_its_host() {
         fails(&state, Command::RestartReplica("web.2"), &file, &["no replica shop_web.2"]).await;
     });
 }
+
+#[test]
+fn a_removed_stack_returns_with_one_more_slot_unless_a_volume_is_gone() {
+    let scaled = |count| File::new(with(members("one"), "deploy", replicas(count)));
+    with_paused_clock(async {
+        let start = deployed(&scaled(2)).await;
+        let mut removed = succeeds(&start, Command::Remove, &scaled(2)).await.state;
+        let returned = succeeds(&removed, Command::Save, &scaled(3)).await;
+        assert_eq!(running(&returned.state).len(), 3, "{}", returned.output);
+
+        assert!(removed.docker("h2").volumes.remove("shop_data-2"));
+        for count in [2, 3] {
+            fails(&removed, Command::Save, &scaled(count), &["shop_data-2"]).await;
+        }
+    });
+}
