@@ -78,13 +78,29 @@ async fn apply_accepts_the_move_with_the_isolation_or_the_flag() {
 }
 
 #[tokio::test]
-async fn apply_takes_an_added_service_for_a_rename_only_with_prune() {
-    let added = MOVED.replace("web:", "docs:");
-    let (output, has_written) = apply(&added, &[]).await;
-    assert!(output.status.success() && has_written, "{output:?}");
-    let (output, has_written) = apply(&added, &["--prune"]).await;
-    assert!(String::from_utf8_lossy(&output.stderr).contains("in place of web"), "{output:?}");
-    assert!(!has_written);
+async fn apply_checks_an_added_service_in_place_of_one_that_the_files_lack() {
+    let renamed = MOVED.replace("web:", "site:");
+    for flags in [&[][..], &["--prune"]] {
+        let (output, has_written) = apply(&renamed, flags).await;
+        assert!(String::from_utf8_lossy(&output.stderr).contains("in place of web"), "{output:?}");
+        assert!(!has_written);
+    }
+}
+
+#[tokio::test]
+async fn apply_keeps_the_policy_of_a_container_that_does_not_run() {
+    let file = MOVED.replace("image: app", "image: app, hostname: www");
+    let file = file.replace("b: {}", "b: {x-overlayd: {isolated: true}}");
+    for (source, is_own) in [("shop-web-1", true), ("www", true), ("db", false)] {
+        let policy = json!({
+            "id": "1", "network": "shop_a", "from": source, "to": "outside", "ports": [],
+            "allow_to": ["192.0.2.1"],
+        });
+        let (output, has_written) = apply_with_policies(&file, &[], json!([policy])).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(error.contains("web would lose the outbound list"), is_own, "{output:?}");
+        assert_eq!(has_written, !is_own, "{source}: {output:?}");
+    }
 }
 
 #[tokio::test]

@@ -83,7 +83,12 @@ impl Document {
 
     /// The name that a service's Swarm stack was given. Unlike the project's, it keeps upper case.
     pub fn stack_name(&self, service: &str) -> Option<&str> {
-        self.0.map("services")?.map(service)?.text(STACK_NAME)
+        self.service_text(service, STACK_NAME)
+    }
+
+    /// A service's key whose value is text, such as `hostname`.
+    pub fn service_text(&self, service: &str, key: &str) -> Option<&str> {
+        self.0.map("services")?.map(service)?.text(key)
     }
 
     /// The `depends_on` of a Swarm service that may be a job, or names one.

@@ -229,6 +229,16 @@ fn without_prune_only_the_same_image_counts_as_a_rename() {
 }
 
 #[test]
+fn a_service_without_containers_keeps_its_restrictions() {
+    with_paused_clock(async {
+        let mut state = deployed(on(&["a"]), vec![allow("proxy", "shop-web-1")]).await;
+        state.hosts.values_mut().for_each(|docker| docker.containers.clear());
+        fails(&state, Command::Up, &File::new(on(&["b"])), &["web is isolated on shop_a"]).await;
+        fails(&state, Command::Up, &unpruned("site", "app"), &["in place of web"]).await;
+    });
+}
+
+#[test]
 fn without_prune_two_default_image_names_count_as_a_rename() {
     with_paused_clock(async {
         // The model has one image, so a label states the name that Compose gives a built one.

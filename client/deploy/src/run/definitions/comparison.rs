@@ -9,7 +9,7 @@ use super::moves::InterruptedMoves;
 use super::networks::NetworkChanges;
 use super::{ByName, by_name, without_leftovers};
 use crate::images::repository;
-use crate::model::{IMAGE_LABEL, Project, Scope, ServiceName, World, network_names};
+use crate::model::{Container, IMAGE_LABEL, Project, Scope, ServiceName, World, network_names};
 use crate::run::cluster::Cluster;
 
 /// Both versions of a project. [`contracts`](super::contracts) classifies their differences, and
@@ -46,9 +46,9 @@ impl Comparison {
         Ok(Self { saved, wanted, interrupted, moves, networks })
     }
 
-    /// Whether a deployment may be renaming `old` to `new`. Unless it prunes, `old` stays, so only
-    /// a common image suggests that, or two images with the default names of built ones. The plan
-    /// refuses a takeover of its data separately.
+    /// Whether a deployment may be renaming `old` to `new`. Without a prune, it is no rename if `old`
+    /// has containers, and all use another image. Two images with the default names of built ones
+    /// count as the same. The plan refuses a takeover of its data separately.
     pub(in crate::run) fn may_rename(
         project: &Project,
         world: &World,
@@ -64,13 +64,17 @@ impl Comparison {
         let has_default_name = |image: &str, key: &str| {
             repository(image).eq_ignore_ascii_case(&format!("{}-{key}", project.name))
         };
-        world.all_containers().any(|container| {
-            let image = container.label(IMAGE_LABEL).unwrap_or(&container.snapshot.config.image);
-            let is_same_image = repository(image) == repository(&added.image);
-            let are_both_built =
-                has_default_name(image, old) && has_default_name(&added.image, new);
-            container.service.eq_ignore_ascii_case(old) && (is_same_image || are_both_built)
-        })
+        let is_old = |container: &&Container| container.service.eq_ignore_ascii_case(old);
+        let mut containers = world.all_containers().filter(is_old).peekable();
+        containers.peek().is_none()
+            || containers.any(|container| {
+                let image =
+                    container.label(IMAGE_LABEL).unwrap_or(&container.snapshot.config.image);
+                let is_same_image = repository(image) == repository(&added.image);
+                let are_both_built =
+                    has_default_name(image, old) && has_default_name(&added.image, new);
+                is_same_image || are_both_built
+            })
     }
 }
 

@@ -15,7 +15,7 @@ use api::types::{ApplyRequest, NetworkRequest, Policy, PortRequest, Published, S
 use types::spec::Party;
 
 use self::remedy::Remedy;
-use self::targets::Labels;
+use self::targets::Planned;
 pub(in crate::run) use self::targets::Targets;
 use super::comparison::has_same_networks;
 use super::{ByName, Comparison};
@@ -61,8 +61,8 @@ struct Opening<'a> {
 struct Move<'a> {
     project: &'a str,
     key: &'a str,
-    /// The labels of its new containers.
-    labels: &'a Labels,
+    /// Its new containers.
+    planned: &'a Planned,
     old: &'a ServiceRequest,
     new: &'a ServiceRequest,
     /// All definitions. Unlike those of `comparison`, they refer to networks only by name.
@@ -85,10 +85,9 @@ pub async fn check_openings(
 ) -> Result<(), Failure> {
     let cluster = Cluster::new(client, &stack.project, Output(&|_, _| ()));
     let live = client.project(&stack.project).await?.services;
-    // `apply` does not know the images of the live services, so only a prune suggests a rename.
+    // `apply` does not know the images of the live services, so it cannot rule out a rename.
     let defined = &stack.startup.defined;
-    let comparison =
-        Comparison::read(&cluster, &live, request, defined, |_, _| request.prune).await?;
+    let comparison = Comparison::read(&cluster, &live, request, defined, |_, _| true).await?;
     if comparison.moves.is_empty() {
         return Ok(());
     }
@@ -116,7 +115,7 @@ impl Comparison {
         let mut remedy = Remedy::new(files, &self.networks.created);
         let saved = self.networks.with_names(&self.saved);
         let wanted = self.networks.with_names(&self.wanted);
-        for (key, labels) in &targets.planned {
+        for (key, planned) in &targets.planned {
             for (old, new) in self.moves.iter().filter(|(_, new)| key.eq_ignore_ascii_case(new)) {
                 if has_same_networks(&saved[old], &wanted[new]) {
                     continue;
@@ -124,7 +123,7 @@ impl Comparison {
                 let moved = Move {
                     project: cluster.project,
                     key,
-                    labels,
+                    planned,
                     old: &saved[old],
                     new: &wanted[new],
                     saved: &saved,
@@ -313,14 +312,19 @@ impl<'a> Move<'a> {
             {
                 value.eq_ignore_ascii_case(&version.name)
             }
-            Ok(Party::Labelled(key, value)) => self.labels.get(&key) == Some(&value),
+            Ok(Party::Labelled(key, value)) => self.planned.labels.get(&key) == Some(&value),
             Err(_) => false,
         }
     }
 
-    /// Whether a policy names one of the service's present containers.
+    /// Whether a policy names one of the service's containers, which need not exist now.
     fn has_target(&self, policy: &Policy) -> bool {
         let Ok(party) = target(policy).parse() else { return false };
+        if let Party::Named(name) = &party
+            && self.planned.may_have_name(self.project, &self.old.name, name)
+        {
+            return true;
+        }
         self.targets.present.iter().any(|container| {
             container.service.eq_ignore_ascii_case(&self.old.name) && container.matches(&party)
         })

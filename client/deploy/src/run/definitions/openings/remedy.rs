@@ -41,6 +41,14 @@ impl<'a> Remedy<'a> {
 
     pub(super) fn add(&mut self, moved: &Move<'_>, opening: &Opening<'_>) {
         let name = &opening.network.name;
+        if moved.is_renamed() && self.files.is_some() {
+            let (new, old) = (moved.key, &moved.old.name);
+            self.caveats.insert(format!(
+                "{new} may be a new name for {old}, which these files lack; if it is not, also pass \
+                 the file that defines {old}, or run `overlayd service rm {}_{old}`",
+                moved.project
+            ));
+        }
         if opening.network.is_physical() {
             self.caveats.insert(format!(
                 "leave out {name}, because a physical network has no restrictions"

@@ -7,14 +7,23 @@ use api::types::Endpoint;
 use types::spec::Party;
 
 use crate::model::{Container, Plan, Project, World};
+use crate::templates::swarm::may_give_hostname;
 
-pub(super) type Labels = BTreeMap<String, String>;
+type Labels = BTreeMap<String, String>;
 
 /// The containers before and after a command.
 pub(in crate::run) struct Targets {
-    /// The labels that policies see on the new containers, by the key of each applied service.
-    pub(super) planned: BTreeMap<String, Labels>,
+    /// The new containers, by the key of each applied service.
+    pub(super) planned: BTreeMap<String, Planned>,
     pub(super) present: Vec<Identity>,
+}
+
+/// What the files say about the new containers of a service.
+pub(super) struct Planned {
+    /// The labels that policies see.
+    pub(super) labels: Labels,
+    /// It may be a template. It is empty if the files state none.
+    hostname: String,
 }
 
 /// What selects one existing container.
@@ -32,17 +41,24 @@ impl Targets {
             let settings = project.services[&service.key].settings();
             let labels = settings.labels.iter();
             let labels = labels.filter_map(|(&key, &value)| Some((key, value?)));
-            planned
-                .insert(service.key.clone(), visible_labels(&project.name, &service.key, labels));
+            let containers = Planned {
+                labels: visible_labels(&project.name, &service.key, labels),
+                hostname: settings.hostname.to_owned(),
+            };
+            planned.insert(service.key.clone(), containers);
         }
         Self { planned, present: world.all_containers().map(Identity::for_container).collect() }
     }
 
     /// The targets of `apply`, which knows the containers only by their endpoints.
     pub(super) fn for_stack(stack: &compose::Stack, endpoints: Vec<Endpoint>) -> Self {
+        let document = &stack.startup.document;
         let planned = stack.services.keys().map(|key| {
-            let labels = stack.startup.document.container_labels(key);
-            (key.clone(), visible_labels(&stack.project, key, labels))
+            let containers = Planned {
+                labels: visible_labels(&stack.project, key, document.container_labels(key)),
+                hostname: document.service_text(key, "hostname").unwrap_or_default().to_owned(),
+            };
+            (key.clone(), containers)
         });
         let own = endpoints
             .into_iter()
@@ -51,6 +67,23 @@ impl Targets {
             planned: planned.collect(),
             present: own.filter_map(Identity::for_endpoint).collect(),
         }
+    }
+}
+
+impl Planned {
+    /// Whether `name` can be that of one container of the service, such as `shop-web-2` or
+    /// `shop_web.2`. A policy for it applies whenever that container runs.
+    pub(super) fn may_have_name(&self, project: &str, service: &str, name: &str) -> bool {
+        let name = name.to_lowercase();
+        let full_name = format!("{project}_{service}").to_lowercase();
+        let is_numbered = |prefix: String| {
+            let number = name.strip_prefix(&prefix.to_lowercase());
+            number.is_some_and(|number| number.parse::<u32>().is_ok())
+        };
+        is_numbered(format!("{project}-{service}-"))
+            || is_numbered(format!("{full_name}_"))
+            || name.starts_with(&format!("{full_name}."))
+            || may_give_hostname(&self.hostname, &full_name, &name)
     }
 }
 
@@ -88,4 +121,31 @@ fn visible_labels<'a>(
 ) -> Labels {
     let all = stated.chain([(PROJECT, project), (SERVICE, service)]);
     endpoint_labels(&all.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_has_the_names_of_its_replicas_and_of_its_hostname() {
+        let generated = ["shop-db-2", "shop_db_2", "Shop_db.2", "shop_db.standby"];
+        let of_others = ["shop-db-backup-1", "shop_db2.1", "cache", "etcd-proxy"];
+        for (hostname, stated) in [
+            ("", None),
+            ("Primary", Some("primary")),
+            ("etcd-{{.Task.Slot}}", Some("etcd-12")),
+            ("{{.Service.Name}}-{{ .Task.Slot }}", Some("shop_db-3")),
+            ("pg-{{.Node.Hostname}}", Some("pg-h1")),
+            ("{{.Node.Hostname}}", None),
+        ] {
+            let planned = Planned { labels: Labels::new(), hostname: hostname.into() };
+            for name in generated.into_iter().chain(stated) {
+                assert!(planned.may_have_name("shop", "db", name), "{hostname}: {name}");
+            }
+            for name in of_others {
+                assert!(!planned.may_have_name("shop", "db", name), "{hostname}: {name}");
+            }
+        }
+    }
 }
