@@ -131,6 +131,7 @@ run_suite() {
     filterset=$(suite_filterset "$1")
     run_tests --no-tests=warn || code=$?
     if [ "$1" = release ]; then other_checks; fi
+    if [ "$1" = dataplane ]; then stage "eBPF object" overlay/fastpath/bpf/build.sh --check; fi
     return "$code"
 }
 

@@ -1,29 +1,65 @@
 #!/bin/bash
-# Compiles fastpath.c to fastpath.o. The object is committed, so that `cargo install` needs no C compiler for BPF.
-#   build.sh           writes the object
-#   build.sh --check   fails if the object does not match its source
-# The output is reproducible with Debian 12's packages clang-14, llvm-14, libbpf-dev and linux-libc-dev.
+# Compiles the programs to fastpath.o, and lists their sources in fastpath.sha256. Both are committed, so that `cargo install` needs no other tool.
+#   build.sh           writes both files
+#   build.sh --check   fails if the object does not match its sources
+#   build.sh --lint    checks the format and the lints, with any toolchain
+# The first two add the pinned compiler's sources with rustup, and build the pinned linker once, in the target directory.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
-if [ $# -gt 1 ] || [ "${1---check}" != --check ]; then
-    echo "usage: build.sh [--check]" >&2
-    exit 2
-fi
-if ! command -v clang-14 >/dev/null || ! command -v llvm-strip-14 >/dev/null || [ ! -e /usr/include/bpf/bpf_helpers.h ]; then
-    echo "cannot compile the eBPF programs: install clang-14, llvm-14 and libbpf-dev" >&2
-    exit 1
-fi
-object=$(mktemp)
-trap 'rm -f "$object"' EXIT
+rust_version=1.100.1
+linker_version=0.13.0
+target=$(cd ../../.. && realpath -m "${CARGO_TARGET_DIR:-target}/bpf")
+linker=$target/bpf-linker-$linker_version-rust-$rust_version
+object=$target/bpfel-unknown-none/release/fastpath-programs
 
-# -g produces the BTF that describes the maps. The DWARF that comes with it is stripped.
-clang-14 -target bpfel -mcpu=v3 -std=gnu11 -O2 -g -fdebug-compilation-dir=. -fno-strict-aliasing -ffreestanding -Wall -Wextra -Werror \
-    -idirafter "/usr/include/$(uname -m)-linux-gnu" -c fastpath.c -o "$object"
-llvm-strip-14 --strip-debug --remove-section=.llvm_addrsig "$object"
+# The caller's settings for cargo would change the object.
+unset "${!CARGO_PROFILE_@}" "${!CARGO_BUILD_@}" CARGO_INCREMENTAL CARGO_TARGET_DIR RUSTFLAGS RUSTC_WORKSPACE_WRAPPER RUSTC_WRAPPER
 
-if [ $# -eq 0 ]; then
+install_tools() {
+    export RUSTUP_TOOLCHAIN=$rust_version
+    if [ ! -d "$(rustc --print sysroot)/lib/rustlib/src" ] && ! rustup component add rust-src; then
+        echo "cannot compile the eBPF programs: run \`rustup toolchain install $rust_version --component rust-src\`" >&2
+        exit 1
+    fi
+    if [ ! -x "$linker/bin/bpf-linker" ]; then
+        # The linker needs the compiler's version of LLVM, so it uses the compiler's library.
+        mkdir -p "$linker/lib"
+        ln -sf "$(rustc --print sysroot)"/lib/libLLVM.so.* "$linker/lib/libLLVM.so"
+        LLVM_PREFIX=$linker cargo install --quiet --debug --locked --root "$linker" "bpf-linker@$linker_version"
+    fi
+}
+
+compile() {
+    install_tools
+    # Every function is inlined. A call would take at most five arguments, and add to the stack's 512 bytes.
+    local flags=(-C target-cpu=v3 -C "linker=$linker/bin/bpf-linker" -C link-arg=--llvm-args=--inline-threshold=1000000)
+    # Structs are zeroed and copied by words. By default, a loop over their bytes is called.
+    flags+=(-C link-arg=--disable-expand-memcpy-in-order -C link-arg=--disable-memory-builtins)
+    local IFS=$'\x1f'
+    # The target has no prebuilt library, and building one is an unstable feature.
+    RUSTC_BOOTSTRAP=1 CARGO_ENCODED_RUSTFLAGS="${flags[*]}" LD_LIBRARY_PATH=$(rustc --print sysroot)/lib \
+        cargo build --quiet --locked --release --target bpfel-unknown-none -Z build-std=core --target-dir "$target"
+}
+
+case "$*" in
+'')
+    compile
     install -m 644 "$object" fastpath.o
-elif ! cmp -s "$object" fastpath.o; then
-    echo "fastpath.o does not match its source: run overlay/fastpath/bpf/build.sh and commit the result" >&2
-    exit 1
-fi
+    find build.sh Cargo.* fastpath.o src ../core/Cargo.toml ../core/src -type f ! -path '*/tests*' | LC_ALL=C sort | xargs sha256sum >fastpath.sha256
+    ;;
+--check)
+    compile
+    if ! cmp -s "$object" fastpath.o; then
+        echo "fastpath.o does not match its sources: run overlay/fastpath/bpf/build.sh and commit the result" >&2
+        exit 1
+    fi
+    ;;
+--lint)
+    cargo fmt --check
+    RUSTC_BOOTSTRAP=fastpath_programs cargo clippy --quiet --locked --release --target-dir "$target" -- -D warnings
+    ;;
+*)
+    echo "usage: build.sh [--check | --lint]" >&2
+    exit 2
+    ;;
+esac

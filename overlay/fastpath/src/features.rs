@@ -1,12 +1,12 @@
 //! The optional kernel features that the programs use.
 
 use aya::util::KernelVersion;
+use fastpath_core::tables::{Flag, KernelFeatures};
 
 /// Limits the programs to the features of a Linux version, such as `6.12.0`, for tests and
 /// benchmarks.
 const ASSUMED_VERSION: &str = "OVERLAYD_TEST_KERNEL";
 
-/// `enum kernel_feature` in `bpf/maps.h`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Features {
     decapsulates_gso: bool,
@@ -26,8 +26,11 @@ impl Features {
         }
     }
 
-    pub(crate) fn bits(self) -> u32 {
-        u32::from(self.decapsulates_gso) | u32::from(self.counts_peer_redirects) << 1
+    pub(crate) fn for_programs(self) -> KernelFeatures {
+        KernelFeatures {
+            decapsulates_gso: Flag::new(self.decapsulates_gso),
+            counts_peer_redirects: Flag::new(self.counts_peer_redirects),
+        }
     }
 
     /// What each missing feature costs.

@@ -1,7 +1,7 @@
 //! Loads the eBPF object, and reads and writes its maps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
 
@@ -10,23 +10,25 @@ use aya::programs::{
     ProgramError, ProgramFd, SchedClassifier, TestRun, TestRunOptions, loaded_programs,
 };
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
+use fastpath_core::flow::{Flow, FlowKey, MAX_PROVISIONAL};
+use fastpath_core::tables::{
+    BackendBytes, BackendKey, Endpoint, EndpointKey, Flag, KernelFeatures, Network, Rule,
+};
+use fastpath_core::wire::Address;
 use ipnet::IpNet;
 
 use crate::desired::Key;
 use crate::error::Error;
 use crate::features::Features;
-use crate::layout::{
-    self, BackendKeyBytes, BackendTraffic, Connection, EndpointBytes, FlowBytes, FlowKeyBytes,
-    KeyBytes, NetworkBytes, NumberedBytes, RuleBytes,
-};
+use crate::layout::{self, BackendTraffic, Connection};
 
 const BACKEND_BYTES: &str = "backend_bytes";
 /// As that of the routers' counters.
 const COUNTER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-type BackendBytes = HashMap<MapData, BackendKeyBytes, [u64; 2]>;
+type Counters = HashMap<MapData, BackendKey, BackendBytes>;
 
-/// The programs in `bpf/fastpath.c`.
+/// The programs in `bpf/src/main.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Program {
     FromEndpoint,
@@ -93,19 +95,19 @@ impl Loaded {
 pub(crate) struct Object {
     /// In the order of `Program::ALL`.
     programs: Vec<Loaded>,
-    networks: Array<MapData, NetworkBytes>,
-    endpoints: HashMap<MapData, KeyBytes, NumberedBytes>,
+    networks: Array<MapData, Network>,
+    endpoints: HashMap<MapData, EndpointKey, Endpoint>,
     /// The serial number of the latest entry in `endpoints`.
     serial: u32,
-    rules: HashMap<MapData, RuleBytes, u8>,
-    flows: HashMap<MapData, FlowKeyBytes, FlowBytes>,
-    provisional: HashMap<MapData, FlowKeyBytes, u8>,
+    rules: HashMap<MapData, Rule, u8>,
+    flows: HashMap<MapData, FlowKey, Flow>,
+    provisional: HashMap<MapData, FlowKey, u8>,
     lease: Array<MapData, u64>,
-    backend_bytes: BackendBytes,
+    backend_bytes: Counters,
     /// Each counter's value at the last check, and since when it has had that value.
-    idle_counters: BTreeMap<(BackendKeyBytes, [u64; 2]), Instant>,
+    idle_counters: BTreeMap<(BackendKey, BackendBytes), Instant>,
     pub(crate) features: Features,
-    used_peers: HashMap<MapData, [u8; 16], u8>,
+    used_peers: HashMap<MapData, Address, u8>,
 }
 
 impl Object {
@@ -116,11 +118,8 @@ impl Object {
         let programs = Program::ALL.into_iter().map(|program| load_program(&mut ebpf, program));
         let programs = programs.collect::<Result<_, _>>()?;
         let features = Features::detect(probe(&mut ebpf) == Some(true));
-        let written = take_map::<Array<MapData, u32>>(&mut ebpf, "kernel_features")?.set(
-            0,
-            &features.bits(),
-            0,
-        );
+        let mut in_kernel: Array<MapData, KernelFeatures> = take_map(&mut ebpf, "kernel_features")?;
+        let written = in_kernel.set(0, &features.for_programs(), 0);
         written.map_err(|e| Error::new("cannot write the eBPF map of kernel features", &e))?;
         Ok(Self {
             programs,
@@ -142,20 +141,23 @@ impl Object {
         &self.programs[program as usize]
     }
 
-    pub(crate) fn network(&self, slot: u16) -> Result<NetworkBytes, Error> {
+    pub(crate) fn network(&self, slot: u16) -> Result<Network, Error> {
         let read = self.networks.get(&slot.into(), 0);
         read.map_err(|e| Error::new("cannot read the eBPF map of networks", &e))
     }
 
-    pub(crate) fn set_network(&mut self, slot: u16, value: NetworkBytes) -> Result<(), Error> {
+    pub(crate) fn set_network(&mut self, slot: u16, value: Network) -> Result<(), Error> {
         let written = self.networks.set(slot.into(), &value, 0);
         written.map_err(|e| Error::new("cannot write the eBPF map of networks", &e))
     }
 
-    pub(crate) fn endpoints(&self) -> Result<BTreeMap<Key, EndpointBytes>, Error> {
+    /// The entries, without the fields that [`Self::set_endpoint`] and the programs fill in.
+    pub(crate) fn endpoints(&self) -> Result<BTreeMap<Key, Endpoint>, Error> {
         let entries = self.endpoints.iter();
         let entries = entries.map(|entry| {
-            entry.map(|(key, value)| (layout::parse_key(key), layout::unnumbered(value)))
+            entry.map(|(key, value)| {
+                (layout::parse_key(key), Endpoint { serial: 0, used_at: 0, ..value })
+            })
         });
         let entries: Result<_, _> = entries.collect();
         entries.map_err(|e| Error::new("cannot read the eBPF map of endpoints", &e))
@@ -166,13 +168,14 @@ impl Object {
         let failed = |e| Error::new("cannot read the eBPF map of used peers", &e);
         let keys: Vec<_> = self.used_peers.keys().collect::<Result<_, _>>().map_err(failed)?;
         keys.iter().try_for_each(|key| self.used_peers.remove(key)).map_err(failed)?;
-        Ok(keys.into_iter().map(|key| Ipv6Addr::from(key).to_canonical()).collect())
+        Ok(keys.into_iter().map(IpAddr::from).collect())
     }
 
     /// Returns `false` if the map is full.
-    pub(crate) fn set_endpoint(&mut self, key: Key, value: EndpointBytes) -> Result<bool, Error> {
+    pub(crate) fn set_endpoint(&mut self, key: Key, value: Endpoint) -> Result<bool, Error> {
         self.serial = self.serial.wrapping_add(1);
-        match self.endpoints.insert(&layout::key(key), &layout::numbered(value, self.serial), 0) {
+        let numbered = Endpoint { serial: self.serial, ..value };
+        match self.endpoints.insert(&layout::key(key), &numbered, 0) {
             Ok(()) => Ok(true),
             Err(e) if errno(&e) == Some(libc::E2BIG) => Ok(false),
             Err(e) => Err(Error::new(format!("cannot add the fast path entry of {}", key.1), &e)),
@@ -188,18 +191,18 @@ impl Object {
         }
     }
 
-    pub(crate) fn rules(&self) -> Result<BTreeSet<RuleBytes>, Error> {
+    pub(crate) fn rules(&self) -> Result<BTreeSet<Rule>, Error> {
         let rules: Result<_, _> = self.rules.keys().collect();
         rules.map_err(|e| Error::new("cannot read the eBPF map of allow rules", &e))
     }
 
-    pub(crate) fn add_rule(&mut self, rule: RuleBytes) -> Result<(), Error> {
+    pub(crate) fn add_rule(&mut self, rule: Rule) -> Result<(), Error> {
         self.rules
             .insert(&rule, &0, 0)
             .map_err(|e| Error::new("cannot add a fast path allow rule", &e))
     }
 
-    pub(crate) fn remove_rule(&mut self, rule: RuleBytes) -> Result<(), Error> {
+    pub(crate) fn remove_rule(&mut self, rule: Rule) -> Result<(), Error> {
         match self.rules.remove(&rule) {
             Err(e) if errno(&e) != Some(libc::ENOENT) => {
                 Err(Error::new("cannot remove a fast path allow rule", &e))
@@ -210,11 +213,7 @@ impl Object {
 
     /// The serial numbers of the entries in `endpoints`.
     pub(crate) fn serials(&self) -> BTreeSet<u32> {
-        self.endpoints
-            .iter()
-            .filter_map(Result::ok)
-            .map(|(_, entry)| layout::serial(&entry))
-            .collect()
+        self.endpoints.iter().filter_map(Result::ok).map(|(_, entry)| entry.serial).collect()
     }
 
     /// Returns whether the flow cache still had the connection.
@@ -232,7 +231,7 @@ impl Object {
     pub(crate) fn take_provisional(&mut self) -> Vec<Connection> {
         let mut keys = BTreeSet::new();
         // Each step takes the first key, because the programs add and delete keys meanwhile.
-        for _ in 0..2 * layout::MAX_PROVISIONAL {
+        for _ in 0..2 * MAX_PROVISIONAL {
             let Some(Ok(key)) = self.provisional.keys().next() else { break };
             if self.provisional.remove(&key).is_ok() {
                 keys.insert(key);
@@ -250,7 +249,7 @@ impl Object {
     }
 
     #[cfg(test)]
-    pub(crate) fn add_flow(&mut self, key: FlowKeyBytes, flow: FlowBytes) {
+    pub(crate) fn add_flow(&mut self, key: FlowKey, flow: Flow) {
         self.flows.insert(&key, &flow, 0).expect("a writable map");
     }
 
@@ -258,8 +257,9 @@ impl Object {
     pub(crate) fn mark_tracked(&mut self, connection: &Connection) -> bool {
         const BPF_EXIST: u64 = 2;
         let Ok(flow) = self.flows.get(&connection.key, 0) else { return false };
+        let tracked = Flow { is_untracked: Flag::new(false), ..flow };
         Connection::parse(connection.key, flow) == Some(*connection)
-            && self.flows.insert(&connection.key, &layout::tracked(flow), BPF_EXIST).is_ok()
+            && self.flows.insert(&connection.key, &tracked, BPF_EXIST).is_ok()
     }
 
     /// Removes the flow between two ends from the cache, if it is there.
@@ -301,7 +301,7 @@ impl Object {
             MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str() == Some(BACKEND_BYTES))
         })?;
         let map = Map::from_map_data(MapData::from_id(map_id).ok()?).ok()?;
-        for (key, bytes) in read_counters(&BackendBytes::try_from(map).ok()?) {
+        for (key, bytes) in read_counters(&Counters::try_from(map).ok()?) {
             self.backend_bytes.insert(&key, &bytes, 0).ok()?;
         }
         Some(())
@@ -316,7 +316,7 @@ impl Object {
 }
 
 /// The walk starts again if a full map evicts the current key, so it can repeat keys.
-fn read_counters(map: &BackendBytes) -> BTreeMap<BackendKeyBytes, [u64; 2]> {
+fn read_counters(map: &Counters) -> BTreeMap<BackendKey, BackendBytes> {
     map.iter().take(1 << 16).flatten().collect()
 }
 

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
 
+use fastpath_core::tables::{Endpoint, Rule};
 use overlay::kernel::netns::Mounts;
 use overlay::{MacAddr, handoff_name, is_handoff, port_name};
 
@@ -21,7 +22,7 @@ use crate::desired::{Desired, Entry, Key, keys_of};
 use crate::error::{Error, Failures};
 use crate::filters;
 use crate::input::{Input, Settings};
-use crate::layout::{self, Connection, EndpointBytes, Links, RuleBytes};
+use crate::layout::{self, Connection, Links};
 use crate::netlink::{Link, Netlink};
 use crate::object::{Object, Program};
 
@@ -38,13 +39,13 @@ pub(crate) struct State {
     /// Whether the fields below reflect the kernel.
     valid: bool,
     /// A copy of the map of endpoints.
-    installed: BTreeMap<Key, EndpointBytes>,
+    installed: BTreeMap<Key, Endpoint>,
     /// The number of local endpoints in `installed`.
     local_count: usize,
     /// The number of routers in `installed`.
     router_count: usize,
     /// A copy of the map of allow rules.
-    rules: BTreeSet<RuleBytes>,
+    rules: BTreeSet<Rule>,
     /// Networks whose allow rules may differ from the desired ones.
     pending_rules: BTreeSet<u32>,
     /// The cached connections whose latest segment had data, at the last check.
@@ -265,8 +266,8 @@ impl<'a> Pass<'a> {
             installed
                 .retain(|key, _| state.installed.contains_key(key) || !state.pending.contains(key));
         }
-        state.local_count = installed.values().filter(|value| layout::is_local(value)).count();
-        state.router_count = installed.values().filter(|value| layout::is_router(value)).count();
+        state.local_count = installed.values().filter(|value| value.is_local()).count();
+        state.router_count = installed.values().filter(|value| value.is_router.get()).count();
         state.installed = installed;
         state.rules = self.object.rules()?;
         state.pending_rules.extend(state.desired.vnis());
@@ -431,7 +432,7 @@ impl<'a> Pass<'a> {
     fn remove_network(&mut self, host: &mut Netlink, vni: u32) -> Result<(), Error> {
         self.suspend(vni);
         if let Some(slot) = self.state.networks.get(&vni).map(|network| network.slot) {
-            self.set_slot(vni, slot, [0; _])?;
+            self.set_slot(vni, slot, Default::default())?;
             // Detach the filter from the host's end of the handoff link. If the network has no
             // slot, such a filter can only be from an earlier agent, and `reread` detaches it.
             if let Some(link) = host.link_named(&handoff_name(vni))? {

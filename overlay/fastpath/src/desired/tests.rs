@@ -90,13 +90,12 @@ fn mac_of_two_endpoints_has_no_entry() {
 }
 
 #[test]
-fn remote_entry_has_the_layout_of_the_c_struct() {
-    let bytes = layout::endpoint(Entry::Remote(&remote(2), peer(5)), 0, 6, 7);
-    assert_eq!(&bytes[..20], [0_u32, 5, 6, 7, 0].map(u32::to_ne_bytes).as_flattened());
-    assert_eq!(bytes[20..24], [10, 0, 1, 2]);
-    assert_eq!(bytes[24..50], [0; 26]);
-    assert_eq!(bytes[50..56], [0xff, 0xff, 198, 51, 100, 2]);
-    assert_eq!(bytes[66..], [0xff, 0xff, 198, 51, 100, 9]);
+fn remote_entry_has_its_addresses_and_those_of_both_hosts() {
+    let entry = layout::endpoint(Entry::Remote(&remote(2), peer(5)), 0, 6, 7);
+    assert_eq!([entry.port, entry.device, entry.slot, entry.group], [0, 5, 6, 7]);
+    assert_eq!(entry.ipv4.get().to_be_bytes(), [10, 0, 1, 2]);
+    let addresses = [entry.ipv6, entry.vtep, entry.source].map(|own| IpAddr::from(own).to_string());
+    assert_eq!(addresses, ["::", "198.51.100.2", "198.51.100.9"]);
 }
 
 fn edit(intent: &mut Intent, peers: &mut Peers, (kind, vni, a, b): (u8, u32, u8, u8)) {

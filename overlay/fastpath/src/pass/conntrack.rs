@@ -24,14 +24,14 @@ impl Pass<'_> {
         self.track_provisional(self.state.lease_ns);
     }
 
-    /// Sets the lease, and gives the provisional connections (`bpf/isolated.h`) conntrack entries.
+    /// Sets the lease, and gives the provisional connections (`bpf/src/isolated.rs`) conntrack entries.
     /// The next call retries those that fail, while their network uses the fast path.
     pub(crate) fn track_provisional(&mut self, lease_ns: u64) {
         self.failures.check(self.object.set_lease(lease_ns));
         let mut established = BTreeMap::<u32, Vec<Connection>>::new();
         for connection in self.object.take_provisional() {
             if connection.is_established {
-                established.entry(connection.vni).or_default().push(connection);
+                established.entry(connection.key.vni).or_default().push(connection);
             } else {
                 // An entry would last for days. The router passes the rest of the handshake.
                 self.object.forget(&connection);
@@ -74,8 +74,9 @@ impl Pass<'_> {
         for vni in servers.iter().map(|(vni, _)| *vni).collect::<BTreeSet<_>>() {
             let clients = desired.addresses(vni, |mac| desired.group((vni, mac)) != 0);
             let servers = desired.addresses(vni, |mac| servers.contains(&(vni, mac)));
-            let untracked =
-                cached.iter().filter(|connection| connection.vni == vni && connection.is_untracked);
+            let untracked = cached
+                .iter()
+                .filter(|connection| connection.key.vni == vni && connection.is_untracked);
             let affected =
                 untracked.map(|connection| connection.ends).filter(|[client, server]| {
                     clients.contains(&client.ip()) && servers.contains(&server.ip())
@@ -104,7 +105,7 @@ impl Pass<'_> {
         for connection in
             stalled.iter().filter(is_current).filter(|connection| self.object.forget(connection))
         {
-            dead.entry(connection.vni).or_default().push(connection.ends);
+            dead.entry(connection.key.vni).or_default().push(connection.ends);
         }
         for (vni, connections) in dead {
             let result = self.in_router(vni, |ns| untrack_connections(ns, &connections));
@@ -131,12 +132,14 @@ fn uptime_ns() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use fastpath_core::flow::{BOTH_SIDES, Flow, FlowKey};
+    use fastpath_core::tables::Flag;
+    use fastpath_core::wire::TCP;
     use overlay::kernel::netns::Mounts;
     use overlay::policies::AllowRule;
 
     use super::*;
     use crate::input::{Input, NetworkInput};
-    use crate::layout::{FlowBytes, FlowKeyBytes};
     use crate::object::Object;
     use crate::pass::{Mode, State};
 
@@ -156,10 +159,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn failed_tracking_is_retried_until_the_network_is_removed() {
-        let (mut key, mut flow): (FlowKeyBytes, FlowBytes) = ([0; _], [0; _]);
-        key[..4].copy_from_slice(&VNI.to_ne_bytes());
-        key[40..].copy_from_slice(&libc::IPPROTO_TCP.to_ne_bytes());
-        (flow[1], flow[34]) = (1, 3);
+        let key = FlowKey { vni: VNI, protocol: TCP.into(), ..FlowKey::default() };
+        let flow = Flow { is_untracked: Flag::new(true), acks: BOTH_SIDES, ..Flow::default() };
         let connection = Connection::parse(key, flow).expect("TCP");
         assert!(connection.is_untracked && connection.is_established);
         with_pass(|pass| {

@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use fastpath_core::tables::{MAX_RULES, Rule};
 use overlay::NetnsKey;
 
 use super::Pass;
 use crate::error::Error;
-use crate::layout::{self, MAX_RULES, RuleBytes};
+use crate::layout;
 
 impl Pass<'_> {
-    fn desired_rules(&self, vni: u32) -> BTreeSet<RuleBytes> {
+    fn desired_rules(&self, vni: u32) -> BTreeSet<Rule> {
         self.state.desired.rules(vni).map(|rule| layout::rule(vni, rule)).collect()
     }
 
@@ -38,7 +39,7 @@ impl Pass<'_> {
     /// traffic that the others allow.
     pub(super) fn add_rules(&mut self, vni: u32) -> Result<bool, Error> {
         let missing = &self.desired_rules(vni) - &self.state.rules;
-        let count = missing.len().min(MAX_RULES.saturating_sub(self.state.rules.len()));
+        let count = missing.len().min((MAX_RULES as usize).saturating_sub(self.state.rules.len()));
         let applies = count > 0
             && self
                 .step(&NetnsKey::Network(vni), format_args!("write {count} fast path allow rules"));

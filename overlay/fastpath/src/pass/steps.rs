@@ -3,13 +3,13 @@
 
 use std::fmt::Arguments;
 
+use fastpath_core::tables::{Endpoint, Network};
 use overlay::NetnsKey;
 
 use super::{Mode, Pass};
 use crate::desired::Key;
 use crate::error::Error;
 use crate::filters::{self, Occupant};
-use crate::layout::{self, EndpointBytes, NetworkBytes};
 use crate::netlink::{Link, Netlink};
 use crate::object::Program;
 
@@ -56,13 +56,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    pub(super) fn set_slot(
-        &mut self,
-        vni: u32,
-        slot: u16,
-        value: NetworkBytes,
-    ) -> Result<(), Error> {
-        let verb = if value == [0; _] { "clear" } else { "write" };
+    pub(super) fn set_slot(&mut self, vni: u32, slot: u16, value: Network) -> Result<(), Error> {
+        let verb = if value == Network::default() { "clear" } else { "write" };
         if self.object.network(slot)? != value
             && self.step(&NetnsKey::Network(vni), format_args!("{verb} fast path slot {slot}"))
         {
@@ -72,7 +67,7 @@ impl Pass<'_> {
     }
 
     /// Returns `false` if the map is full.
-    pub(super) fn set_entry(&mut self, key: Key, value: EndpointBytes) -> Result<bool, Error> {
+    pub(super) fn set_entry(&mut self, key: Key, value: Endpoint) -> Result<bool, Error> {
         match self.state.installed.get(&key) {
             Some(installed) if *installed == value => return Ok(true),
             None if self.map_full => return Ok(false),
@@ -85,8 +80,8 @@ impl Pass<'_> {
             return Ok(false);
         }
         self.forget(key);
-        self.state.local_count += usize::from(layout::is_local(&value));
-        self.state.router_count += usize::from(layout::is_router(&value));
+        self.state.local_count += usize::from(value.is_local());
+        self.state.router_count += usize::from(value.is_router.get());
         self.state.installed.insert(key, value);
         Ok(true)
     }
@@ -107,8 +102,8 @@ impl Pass<'_> {
 
     fn forget(&mut self, key: Key) {
         if let Some(value) = self.state.installed.remove(&key) {
-            self.state.local_count -= usize::from(layout::is_local(&value));
-            self.state.router_count -= usize::from(layout::is_router(&value));
+            self.state.local_count -= usize::from(value.is_local());
+            self.state.router_count -= usize::from(value.is_router.get());
         }
     }
 }
