@@ -11,8 +11,8 @@
 //! | 26 and 27 | Again after it has created the sandbox, with no call to the plugin | By the [`Gate`], when the process opens the file |
 //!
 //! Before version 28, Docker skips `EndpointOperInfo` if another network has the container's ports.
-//! The gate covers that too. Polling finds the file and corrects it if no process opens it. On a
-//! kernel without fanotify's permission events, only polling remains, which races with the process.
+//! The gate covers that too. On a kernel without fanotify's permission events, the agent polls the
+//! file instead, which races with the process.
 //!
 //! Only a joining endpoint is corrected. A server that already runs may have bound the address that
 //! its host name had at its start.
@@ -48,11 +48,12 @@ pub(super) async fn begin(agent: &Arc<Agent>, id: EndpointId, sandbox_key: &str)
 /// Makes every `open` of the joining container's file wait for the correction.
 async fn hold_gate(agent: &Agent, id: EndpointId) -> Option<Hold> {
     let edit = correction(agent, id)?;
-    let log = |error: &io::Error| debug!(%error, "/etc/hosts is corrected only by polling");
+    let log = |error: &io::Error| debug!(%error, "/etc/hosts is corrected by polling");
     let gate =
         agent.docker.hosts_gate.get_or_init(|| Gate::start().inspect_err(log).ok()).clone()?;
-    let daemon_pid = daemon(agent, id).and_then(|daemon| daemon.pid.try_into().ok());
-    let held = in_root_dir(agent, id, move |root_dir| gate.hold(root_dir, daemon_pid, edit));
+    let mut exempt_pids = vec![std::process::id()];
+    exempt_pids.extend(daemon(agent, id).map(|daemon| daemon.pid));
+    let held = in_root_dir(agent, id, move |root_dir| gate.hold(root_dir, &exempt_pids, edit));
     held.await.inspect_err(log).ok()
 }
 
@@ -87,16 +88,15 @@ async fn follow_start(
     let listed = async { containers.wait_for(is_listed).await.is_ok() };
     let mut local = agent.local.watch();
     let deleted = async { local.wait_for(|local| !local.engines.contains_key(&id)).await.is_ok() };
-    let polling = async {
-        if !has_sandbox {
+    let correcting = async {
+        if hold.is_some() {
+            sleep(MAX_HOLD).await;
+            correct(&agent, id).await;
+            hold.take();
+        } else if !has_sandbox {
             until_mounted(&agent, id).await;
             let _ = timeout(POLL_DURATION, correct_rewrites(&agent, id)).await;
         }
-        pending().await
-    };
-    let releasing = async {
-        sleep(MAX_HOLD).await;
-        hold.take();
         pending().await
     };
     tokio::select! {
@@ -104,13 +104,11 @@ async fn follow_start(
         _ = listed => {}
         _ = deleted => {}
         // cancel-safe: an edit that has begun runs to its end
-        () = polling => {}
-        // cancel-safe: a timer
-        () = releasing => {}
+        () = correcting => {}
     }
     // The last correction ignores the known files, because they may be other containers'.
     let known = agent.docker.joining.lock().await.get_mut(&id).map(take).unwrap_or_default();
-    // The keeper of 0.5.0 does not forward `EndpointOperInfo`. Without polling, this edit would
+    // The keeper of 0.5.0 does not forward `EndpointOperInfo`. From Docker 28, this edit would
     // then be the first, and the process may already have bound the IPv6 address.
     if !has_sandbox || !known.is_empty() {
         correct(&agent, id).await;
@@ -201,5 +199,5 @@ async fn in_root_dir<T: Send + 'static>(
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Bounds the polling after a boot, when Docker lists no container until it has started all.
 const POLL_DURATION: Duration = Duration::from_secs(10);
-/// Bounds the time in which containers depend on the agent to open their files.
+/// Bounds a hold likewise. It also ends one whose container never starts.
 const MAX_HOLD: Duration = Duration::from_secs(30);

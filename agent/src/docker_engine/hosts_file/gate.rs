@@ -1,14 +1,13 @@
 //! Edits a starting container's `/etc/hosts` before any process can open it.
 //!
 //! With fanotify's permission events, the kernel suspends each `open` of a marked file until the
-//! gate's thread has applied the edits. Docker's own calls pass without an edit, because its lines
-//! may be incomplete. The kernel resumes all calls if the agent exits.
+//! gate's thread has applied the edits. The calls of Docker and of the agent pass without an edit,
+//! because Docker may still be writing then. The kernel resumes all calls if the agent exits.
 //!
 //! The thread would wait for itself if it opened a marked file. It therefore uses descriptors that
 //! were opened before the mark, and no marked file is opened under the lock.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
 use std::os::fd::AsFd;
@@ -44,8 +43,8 @@ struct MarkedFile {
     file: File,
     /// One for each [`Hold`].
     edits: Vec<Edit>,
-    /// The process ID of the Docker daemon.
-    daemon_pid: Option<i32>,
+    /// The processes whose calls pass without an edit.
+    exempt_pids: Vec<u32>,
     /// The content after the last edit.
     edited: Vec<u8>,
     /// What the thread has read and parsed for this file.
@@ -83,7 +82,7 @@ impl Gate {
     pub(crate) fn hold(
         self: Arc<Self>,
         root_dir: &Path,
-        daemon_pid: Option<i32>,
+        exempt_pids: &[u32],
         edit: Edit,
     ) -> io::Result<Hold> {
         let mut hold = Hold { gate: self, edit, inodes: Vec::new() };
@@ -91,20 +90,15 @@ impl Gate {
             // Another container may have been removed meanwhile.
             let Ok(file) = open(&hosts.path(), OFlags::RDWR) else { continue };
             let inode = inode(&file)?;
-            match hold.gate.files.lock().entry(inode) {
-                Entry::Occupied(marked) => marked.into_mut().edits.push(edit),
-                Entry::Vacant(place) => {
-                    hold.gate.mark(MarkFlags::FAN_MARK_ADD, &file)?;
-                    place.insert(MarkedFile {
-                        hosts,
-                        file,
-                        edits: vec![edit],
-                        daemon_pid,
-                        edited: Vec::new(),
-                        cost_bytes: 0,
-                    });
-                }
-            }
+            let mut files = hold.gate.files.lock();
+            // The file may have lost an earlier hold's mark, so it starts again.
+            hold.gate.mark(MarkFlags::FAN_MARK_ADD, &file)?;
+            let mut edits = files.remove(&inode).map(|earlier| earlier.edits).unwrap_or_default();
+            edits.push(edit);
+            let exempt_pids = exempt_pids.to_vec();
+            let marked =
+                MarkedFile { hosts, file, edits, exempt_pids, edited: Vec::new(), cost_bytes: 0 };
+            files.insert(inode, marked);
             hold.inodes.push(inode);
         }
         Ok(hold)
@@ -137,7 +131,7 @@ impl Gate {
         let Some(opened) = event.fd() else { return };
         if let Ok(inode) = inode(opened)
             && let Some(marked) = self.files.lock().get_mut(&inode)
-            && marked.daemon_pid != Some(event.pid())
+            && !marked.exempt_pids.contains(&event.pid().cast_unsigned())
         {
             if marked.cost_bytes < MAX_COST_BYTES {
                 marked.edit();
@@ -242,7 +236,7 @@ mod tests {
 
         let gate = Gate::start().expect("a kernel with fanotify");
         let [first, second] = [3, 4]
-            .map(|last| gate.clone().hold(root_dir.path(), None, omission(last)).expect("marks"));
+            .map(|last| gate.clone().hold(root_dir.path(), &[], omission(last)).expect("marks"));
         assert_eq!(after_rewrite(&starting), "10.0.0.3\tweb\n10.0.0.4\tweb\n");
         assert_eq!(after_rewrite(&old), WRITTEN);
         drop(first);
@@ -254,11 +248,10 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn the_daemon_reads_what_it_has_written() {
+    fn an_exempt_process_reads_what_it_has_written() {
         let (root_dir, [starting, _]) = containers();
         let gate = Gate::start().expect("a kernel with fanotify");
-        let daemon_pid = Some(std::process::id().cast_signed());
-        let _hold = gate.hold(root_dir.path(), daemon_pid, omission(3)).expect("marks");
+        let _hold = gate.hold(root_dir.path(), &[std::process::id()], omission(3)).expect("marks");
         assert_eq!(after_rewrite(&starting), WRITTEN);
     }
 
@@ -267,7 +260,7 @@ mod tests {
     fn a_container_that_keeps_the_thread_busy_loses_only_its_own_mark() {
         let (root_dir, [starting, busy]) = containers();
         let gate = Gate::start().expect("a kernel with fanotify");
-        let _hold = gate.hold(root_dir.path(), None, omission(3)).expect("marks");
+        let _hold = gate.clone().hold(root_dir.path(), &[], omission(3)).expect("marks");
         let len = 100_000;
         fs::write(&busy, "#".repeat(len)).expect("a writable file");
         for _ in 0..MAX_COST_BYTES / len {
@@ -275,5 +268,10 @@ mod tests {
         }
         assert_eq!(after_rewrite(&busy), WRITTEN);
         assert!(!after_rewrite(&starting).contains("fd00::3"));
+
+        let _restart = gate.hold(root_dir.path(), &[], omission(4)).expect("marks");
+        for path in [busy, starting] {
+            assert!(!fs::read_to_string(path).expect("a readable file").contains("fd00::4"));
+        }
     }
 }
