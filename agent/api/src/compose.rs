@@ -105,6 +105,7 @@ pub fn is_numbered_holder(holder: &str) -> bool {
     holder == FIRST_HOLDER || holder.trim_start_matches(HOLDER_PREFIX).parse::<u32>().is_ok()
 }
 
+// Containers' labels store these names.
 const FIRST_HOLDER: &str = "only";
 const HOLDER_PREFIX: &str = "extra-";
 

@@ -138,18 +138,26 @@ pub(crate) fn with_place(template: &str, node: &str, slot: Option<u32>) -> Strin
 }
 
 /// Whether a template can give a container of the service `service_name` this host name. Only the
-/// service's name and the slot are expanded. At any other field, the text before it decides.
+/// service's name and the slot are expanded. At any other field, the text before that field and the
+/// template's last text decide, and one of them must exist.
 pub(crate) fn may_give_hostname(template: &str, service_name: &str, hostname: &str) -> bool {
     let hostname = hostname.to_lowercase();
+    let parts = parse(template).unwrap_or_default();
+    let suffix = match parts.last() {
+        Some(Part::Text(text)) => text.to_lowercase(),
+        _ => String::new(),
+    };
     let mut rest = hostname.as_str();
-    for part in parse(template).unwrap_or_default() {
+    for part in parts {
         let next = match part {
             Part::Text(literal) => rest.strip_prefix(&literal.to_lowercase()),
             Part::Field(".Service.Name") => rest.strip_prefix(&service_name.to_lowercase()),
             Part::Field(".Task.Slot") => rest
                 .strip_prefix(|first: char| first.is_ascii_digit())
                 .map(|more| more.trim_start_matches(|next: char| next.is_ascii_digit())),
-            Part::Field(_) | Part::Label(_) => return rest.len() < hostname.len(),
+            Part::Field(_) | Part::Label(_) => {
+                return rest.ends_with(&suffix) && (rest != hostname || !suffix.is_empty());
+            }
         };
         let Some(next) = next else { return false };
         rest = next;

@@ -44,8 +44,8 @@ impl<'a> Remedy<'a> {
         if moved.is_renamed() && self.files.is_some() {
             let (new, old) = (moved.key, &moved.old.name);
             self.caveats.insert(format!(
-                "{new} may be a new name for {old}, which these files lack; if it is not, also pass \
-                 the file that defines {old}, or run `overlayd service rm {}_{old}`",
+                "{new} may be a new name for {old}; if {old} is in another file, pass that file too; \
+                 if it is obsolete, run `overlayd service rm {}_{old}`",
                 moved.project
             ));
         }

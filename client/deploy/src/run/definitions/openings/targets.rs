@@ -137,6 +137,7 @@ mod tests {
             ("etcd-{{.Task.Slot}}", Some("etcd-12")),
             ("{{.Service.Name}}-{{ .Task.Slot }}", Some("shop_db-3")),
             ("pg-{{.Node.Hostname}}", Some("pg-h1")),
+            ("{{.Node.Hostname}}-pg", Some("h1-pg")),
             ("{{.Node.Hostname}}", None),
         ] {
             let planned = Planned { labels: Labels::new(), hostname: hostname.into() };
