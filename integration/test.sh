@@ -101,7 +101,7 @@ fi
 # The cores build without tokio, netlink or any other driver's dependency. What they do is the same, and was tested.
 cores() {
     local crate found
-    for crate in gossip dns overlay api codes desired failover reachability requests compose keeper-types ipam loadbalancer nft types; do
+    for crate in gossip dns overlay api codes desired failover fastpath-core reachability requests compose keeper-types ipam loadbalancer nft types; do
         found=$(cargo tree --locked --package "$crate" --no-default-features --edges normal --prefix none |
             grep -E '^(tokio|axum|hyper|quinn|boringtun|rtnetlink|netlink-sys|hickory-server|hickory-resolver|redb|nix|rustix|socket2) ' || true)
         if [ -n "$found" ]; then
@@ -126,12 +126,14 @@ other_checks() {
     stage "client for macOS" client_for_macos
 }
 
+bpf_object() { stage "eBPF object" overlay/fastpath/bpf/build.sh --check; }
+
 run_suite() {
     local filterset code=0
     filterset=$(suite_filterset "$1")
     run_tests --no-tests=warn || code=$?
     if [ "$1" = release ]; then other_checks; fi
-    if [ "$1" = dataplane ]; then stage "eBPF object" overlay/fastpath/bpf/build.sh --check; fi
+    if [ "$1" = dataplane ]; then bpf_object; fi
     return "$code"
 }
 
@@ -180,5 +182,6 @@ elif cargo nextest --version >/dev/null 2>&1; then
 else
     stage "tests" run_tests
     other_checks
+    bpf_object
 fi
 echo "== all stages of test.sh: $SECONDS s"

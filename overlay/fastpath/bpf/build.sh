@@ -45,7 +45,8 @@ case "$*" in
 '')
     compile
     install -m 644 "$object" fastpath.o
-    find build.sh Cargo.* fastpath.o src ../core/Cargo.toml ../core/src -type f ! -path '*/tests*' | LC_ALL=C sort | xargs sha256sum >fastpath.sha256
+    find src ../core/src -name '*.rs' ! -path '*/tests*' | LC_ALL=C sort |
+        xargs sha256sum fastpath.o build.sh Cargo.toml Cargo.lock ../core/Cargo.toml >fastpath.sha256
     ;;
 --check)
     compile

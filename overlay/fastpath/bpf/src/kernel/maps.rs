@@ -176,9 +176,9 @@ pub(crate) fn id_counter(flow_hash: u32) -> Option<Value<[u32; 16]>> {
 /// What a CPU has left to the VXLAN device. See [`crate::order`].
 #[repr(C)]
 pub(crate) struct Queue {
-    /// The latest one.
+    /// The latest ticket.
     pub(crate) ticket: u16,
-    /// Until that ticket is returned.
+    /// Whether that ticket is outstanding.
     pub(crate) is_occupied: Flag,
 }
 

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::packets::*;
-use crate::flow::{Candidate, Flow, Verdict};
+use crate::flow::{BOTH_SIDES, Candidate, Flow, FlowKey, Verdict};
 use crate::frame::Frame;
 use crate::tables::Flag;
 use crate::wire::{ACK, FIN, RST, SYN, UDP};
@@ -121,7 +121,7 @@ fn the_router_sees_what_changes_a_tracked_connection() {
 }
 
 #[test]
-fn a_flow_lapses_with_the_entry_of_an_endpoint() {
+fn a_flow_expires_with_the_entry_of_an_endpoint() {
     for side in 0..2 {
         let mut flow = untracked();
         flow.serials[side] += 1;
@@ -151,4 +151,31 @@ fn a_published_flow_is_in_step_once_a_reply_continues_its_numbers() {
     assert!(!flow.stays_in_step(false, &Packet::reply(ACK, 600, 10).frame));
     assert!(flow.stays_in_step(false, &Packet::reply(ACK, 500, 10).frame));
     assert!(flow.stays_in_step(true, &late_ack));
+}
+
+#[test]
+fn a_key_has_every_address_port_and_protocol() {
+    let key = |sample: Sample| FlowKey::new(7, &sample.frame(), false);
+    for other in [
+        Sample::tcp("10.0.0.9:40000", "10.0.0.3:80"),
+        Sample::tcp("10.0.0.2:40009", "10.0.0.3:80"),
+        Sample::tcp("10.0.0.2:40000", "10.0.0.9:80"),
+        Sample::tcp("10.0.0.2:40000", "10.0.0.3:89"),
+        Sample { protocol: UDP, ..sample() },
+    ] {
+        assert_ne!(key(other), key(sample()));
+    }
+}
+
+#[test]
+fn a_provisional_connection_is_established_by_both_acks_and_closed_by_a_reset() {
+    let mut flow = untracked();
+    let mut follow = |packet: Packet| {
+        let is_open = flow.follow_provisional(&packet.path, &packet.frame);
+        (is_open, flow.acks == BOTH_SIDES)
+    };
+    assert_eq!(follow(Packet::request(SYN, 0, 0)), (true, false));
+    assert_eq!(follow(Packet::reply(SYN | ACK, 0, 1)), (true, false));
+    assert_eq!(follow(Packet::request(ACK, 1, 1)), (true, true));
+    assert_eq!(follow(Packet::reply(RST, 1, 0)), (false, true));
 }

@@ -75,8 +75,11 @@ proptest! {
 #[test]
 fn what_the_bridge_must_see_is_refused() {
     let udp = Sample { protocol: UDP, ..ipv4() };
-    let dhcp = Sample { protocol: UDP, ..Sample::tcp("10.0.0.2:68", "10.0.0.3:4000") };
-    assert!(!parse(&dhcp.bytes()).1 && !parse(&dhcp.reversed().bytes()).1);
+    for port in [67, 68, 546, 547] {
+        let mut dhcp = udp.clone();
+        dhcp.source.set_port(port);
+        assert!(!parse(&dhcp.bytes()).1 && !parse(&dhcp.reversed().bytes()).1, "{port}");
+    }
     for (what, sample, offset, values) in [
         ("another EtherType", ipv6(), 12, &[0x88, 0x47][..]),
         ("options", ipv4(), 14, &[0x46]),
@@ -103,6 +106,17 @@ fn what_the_bridge_must_see_is_refused() {
 }
 
 #[test]
+fn the_last_hop_is_left_to_the_router() {
+    for mut frame in [ipv4().frame(), ipv6().frame()] {
+        for _ in 2..=64 {
+            assert!(frame.has_hops_left());
+            frame.take_hop();
+        }
+        assert!(!frame.has_hops_left());
+    }
+}
+
+#[test]
 fn a_gso_packet_has_the_length_of_one_segment() {
     let sample = Sample { payload: vec![0; 5000], ..ipv6() };
     let mut frame = sample.frame();
@@ -120,6 +134,7 @@ fn an_endpoint_without_an_address_owns_no_packet() {
     for frame in [ipv4().frame(), ipv6().frame()] {
         assert!(frame.has_address_of(End::Source, &own));
         assert!(!frame.has_address_of(End::Destination, &own));
+        assert!(!frame.is_between(&own, &own));
     }
     for sample in [Sample::tcp("0.0.0.0:1", "10.0.0.3:80"), Sample::tcp("[::]:1", "[fd00::3]:80")] {
         assert!(!sample.frame().has_address_of(End::Source, &Endpoint::default()));
@@ -154,7 +169,7 @@ fn only_unicast_beyond_the_subnet_and_the_uplink_is_external() {
 }
 
 #[test]
-fn an_icmp_error_counts_only_between_the_ends_of_the_quoted_packet() {
+fn an_icmp_error_is_accepted_only_between_the_ends_of_the_quoted_packet() {
     for (quoted, protocol, kinds, other) in
         [(ipv4(), ICMP, &[3][..], "10.0.0.9"), (ipv6(), ICMPV6, &[1, 2], "fd00::9")]
     {

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::packets::*;
 use crate::tables::{Endpoint, Network};
 use crate::vxlan::{Outer, Outgoing, overhead, portable_hash, source_port};
-use crate::wire::{Be16, Family, UDP};
+use crate::wire::{ACK, Be16, Family, PSH, UDP};
 
 const VNI: u32 = 0x12_3456;
 
@@ -69,13 +69,14 @@ proptest! {
         sample in samples(),
         family in families(),
         place in any::<prop::sample::Index>(),
-        bit in 0..8,
+        bit in 0..8_u8,
     ) {
         let [sender, recipient] = hosts(family);
         let is_accepted = |bytes: &[u8]| {
             let outer = received(bytes, family);
-            let (frame, _) = parse(&bytes[overhead(family) as usize..]);
-            outer.is_vxlan(family, bytes.len() as u32)
+            let (frame, is_parsed) = parse(&bytes[overhead(family) as usize..]);
+            is_parsed
+                && outer.is_vxlan(family, bytes.len() as u32)
                 && outer.vni(family) == VNI
                 && outer.is_from_host_of(family, &remote(sender, recipient))
                 && outer.has_valid_checksum(family, &frame, false)
@@ -86,7 +87,7 @@ proptest! {
         // Nothing protects an IPv6 header's traffic class, flow label and hop limit.
         let start = ETHERNET_LEN + if family == Family::V4 { 0 } else { 8 };
         let end = ETHERNET_LEN + overhead(family) as usize;
-        bytes[start + place.index(end - start)] ^= 1 << bit;
+        bytes[start + place.index(end - start)] ^= 1_u8 << bit;
         let checksum_offset = ETHERNET_LEN + family.header_len() as usize + 6;
         prop_assume!(bytes[checksum_offset..][..2] != [0, 0]);
         prop_assert!(!is_accepted(&bytes));
@@ -113,7 +114,7 @@ fn only_ipv4_may_omit_the_outer_checksum() {
 }
 
 #[test]
-fn a_packet_counts_only_from_the_host_of_its_endpoint() {
+fn a_packet_is_accepted_only_from_the_host_of_its_endpoint() {
     let sample = Sample::tcp("10.0.0.2:40000", "10.0.0.3:80");
     for (family, other_family) in [(Family::V4, Family::V6), (Family::V6, Family::V4)] {
         let outer = received(&encapsulated(&sample, family), family);
@@ -127,5 +128,36 @@ fn a_packet_counts_only_from_the_host_of_its_endpoint() {
         ] {
             assert!(!outer.is_from_host_of(family, &from), "{from:?}");
         }
+    }
+}
+
+#[test]
+fn a_merged_packet_needs_no_check_of_its_checksum() {
+    let sample = Sample::tcp("10.0.0.2:40000", "10.0.0.3:80");
+    let mut bytes = encapsulated(&sample, Family::V6);
+    bytes[ETHERNET_LEN + 40] ^= 1;
+    let outer = received(&bytes, Family::V6);
+    for is_merged in [false, true] {
+        assert_eq!(outer.has_valid_checksum(Family::V6, &sample.frame(), is_merged), is_merged);
+    }
+}
+
+#[test]
+fn the_vxlan_device_gets_congestion_marks_and_segments_to_merge() {
+    let ack = Sample { ecn: 2, ..Sample::tcp("10.0.0.2:40000", "10.0.0.3:80") };
+    let data = |flags| Sample { flags, payload: vec![0], ..ack.clone() };
+    for (sample, outer_ecn, is_merged, expected) in [
+        (ack.clone(), 2, false, false),
+        (ack.clone(), 0, false, false),
+        (ack.clone(), 3, true, true),
+        (data(ACK), 2, false, true),
+        (data(ACK), 2, true, false),
+        (data(ACK | PSH), 2, false, false),
+    ] {
+        let mut bytes = encapsulated(&sample, Family::V4);
+        bytes[ETHERNET_LEN + 1] = outer_ecn;
+        let outer = received(&bytes, Family::V4);
+        let found = outer.is_for_vxlan_device(Family::V4, &sample.frame(), is_merged);
+        assert_eq!(found, expected, "{sample:?}, {outer_ecn}, {is_merged}");
     }
 }
