@@ -13,6 +13,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use keeper::process::{Process, ProcessExt as _};
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
 
@@ -65,8 +66,15 @@ impl HostsFile {
         self.edited_size = before.len() as u64;
         let Some(after) = self.edited(&before, edit) else { return Ok(false) };
         if after != before {
-            overwrite(&open(&self.path(), OFlags::WRONLY)?, &after)?;
-            self.edited_size = after.len() as u64;
+            let file = open(&self.path(), OFlags::RDWR)?;
+            let _one_at_a_time = EDITING.lock();
+            // The gate may have edited the file meanwhile.
+            let current =
+                read_rest(&file).ok_or_else(|| io::Error::other("cannot read it again"))?;
+            if let Some(after) = self.edited(&current, edit) {
+                overwrite(&file, &after)?;
+                self.edited_size = after.len() as u64;
+            }
         }
         Ok(true)
     }
@@ -193,6 +201,10 @@ fn starts_with_name(names: &str, hostname: &[u8]) -> bool {
         _ => false,
     }
 }
+
+/// Held from the read of a file to its write, also by the [`Gate`]. No `hosts` file is opened under
+/// it, because that may wait for the gate.
+static EDITING: Mutex<()> = Mutex::new(());
 
 const CONTAINERS: &str = "containers";
 const MAX_BYTES: usize = 256 << 10;

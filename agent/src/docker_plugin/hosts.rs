@@ -11,8 +11,8 @@
 //! | 26 and 27 | Again after it has created the sandbox, with no call to the plugin | By the [`Gate`], when the process opens the file |
 //!
 //! Before version 28, Docker skips `EndpointOperInfo` if another network has the container's ports.
-//! The gate covers that too. On a kernel without fanotify's permission events, the agent polls the
-//! file instead, which races with the process.
+//! The gate covers that too. On a kernel without fanotify's permission events, and after
+//! [`MAX_HOLD`], the agent polls the file instead, which races with the process.
 //!
 //! Only a joining endpoint is corrected. A server that already runs may have bound the address that
 //! its host name had at its start.
@@ -93,7 +93,8 @@ async fn follow_start(
             sleep(MAX_HOLD).await;
             correct(&agent, id).await;
             hold.take();
-        } else if !has_sandbox {
+        }
+        if !has_sandbox {
             until_mounted(&agent, id).await;
             let _ = timeout(POLL_DURATION, correct_rewrites(&agent, id)).await;
         }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use rustix::fs::{OFlags, fstat};
 use tracing::warn;
 
-use super::{Edit, HostsFile, open, overwrite, read_rest};
+use super::{EDITING, Edit, HostsFile, open, overwrite, read_rest};
 
 /// The marked files of all starting containers.
 #[derive(Debug)]
@@ -147,6 +147,7 @@ impl Gate {
 impl MarkedFile {
     /// A failure is left to the agent's own edit, which logs it.
     fn edit(&mut self) {
+        let _one_at_a_time = EDITING.lock();
         let content = self.file.rewind().ok().and_then(|()| read_rest(&self.file));
         self.cost_bytes += content.as_ref().map_or(MAX_COST_BYTES, |content| content.len() + 1);
         let Some(before) = content.filter(|content| *content != self.edited) else { return };
