@@ -138,31 +138,37 @@ pub(crate) fn with_place(template: &str, node: &str, slot: Option<u32>) -> Strin
 }
 
 /// Whether a template can give a container of the service `service_name` this host name. Only the
-/// service's name and the slot are expanded. At any other field, the text before that field and the
-/// template's last text decide, and one of them must exist.
+/// service's name and the slot are expanded. With any other field, the name must have the template's
+/// texts in order, and those must tell it from the names of other services.
 pub(crate) fn may_give_hostname(template: &str, service_name: &str, hostname: &str) -> bool {
     let hostname = hostname.to_lowercase();
-    let parts = parse(template).unwrap_or_default();
-    let suffix = match parts.last() {
-        Some(Part::Text(text)) => text.to_lowercase(),
-        _ => String::new(),
-    };
     let mut rest = hostname.as_str();
-    for part in parts {
-        let next = match part {
-            Part::Text(literal) => rest.strip_prefix(&literal.to_lowercase()),
-            Part::Field(".Service.Name") => rest.strip_prefix(&service_name.to_lowercase()),
-            Part::Field(".Task.Slot") => rest
-                .strip_prefix(|first: char| first.is_ascii_digit())
-                .map(|more| more.trim_start_matches(|next: char| next.is_ascii_digit())),
+    let mut follows_unknown = false;
+    let mut has_word = false;
+    for part in parse(template).unwrap_or_default() {
+        let text = match part {
+            Part::Text(text) => text.to_lowercase(),
+            Part::Field(".Service.Name") => service_name.to_lowercase(),
+            Part::Field(".Task.Slot") if !follows_unknown => {
+                let after = rest.trim_start_matches(|next: char| next.is_ascii_digit());
+                if after == rest {
+                    return false;
+                }
+                rest = after;
+                continue;
+            }
             Part::Field(_) | Part::Label(_) => {
-                return rest.ends_with(&suffix) && (rest != hostname || !suffix.is_empty());
+                follows_unknown = true;
+                continue;
             }
         };
-        let Some(next) = next else { return false };
-        rest = next;
+        has_word |= text.contains(char::is_alphanumeric);
+        match rest.split_once(&text) {
+            Some((before, after)) if follows_unknown || before.is_empty() => rest = after,
+            _ => return false,
+        }
     }
-    rest.is_empty()
+    if follows_unknown { has_word } else { rest.is_empty() }
 }
 
 struct Resolver<'a> {

@@ -138,7 +138,8 @@ mod tests {
             ("{{.Service.Name}}-{{ .Task.Slot }}", Some("shop_db-3")),
             ("pg-{{.Node.Hostname}}", Some("pg-h1")),
             ("{{.Node.Hostname}}-pg", Some("h1-pg")),
-            ("{{.Node.Hostname}}", None),
+            ("{{.Node.Hostname}}-pg-{{.Task.Slot}}", Some("h1-pg-2")),
+            ("{{.Node.Hostname}}-{{.Task.Slot}}", None),
         ] {
             let planned = Planned { labels: Labels::new(), hostname: hostname.into() };
             for name in generated.into_iter().chain(stated) {
