@@ -59,7 +59,7 @@ impl HostsFile {
     /// place, because it is bind-mounted.
     ///
     /// # Errors
-    /// The file needs a change, and cannot be written.
+    /// The file needs a change, and cannot be read again or written.
     fn apply(&mut self, edit: Edit) -> io::Result<bool> {
         // A container that has never started has no file.
         let Some(before) = read(&self.path()) else { return Ok(false) };
@@ -71,7 +71,8 @@ impl HostsFile {
             // The gate may have edited the file meanwhile.
             let current =
                 read_rest(&file).ok_or_else(|| io::Error::other("cannot read it again"))?;
-            if let Some(after) = self.edited(&current, edit) {
+            self.edited_size = current.len() as u64;
+            if let Some(after) = self.edited(&current, edit).filter(|after| *after != current) {
                 overwrite(&file, &after)?;
                 self.edited_size = after.len() as u64;
             }
@@ -277,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_does_not_end_the_scan() {
+    fn a_failed_edit_does_not_end_the_scan() {
         let hosts = "10.0.0.3\tweb\nfd00::3\tweb\n";
         let root_dir = tempfile::tempdir().expect("a directory");
         let failing = container(root_dir.path(), "1");
         let other = container(root_dir.path(), "2");
-        // Even root cannot write to a FIFO at an offset. The reader keeps its content alive.
+        // Even root cannot read a FIFO twice. The reader keeps its content alive.
         mkfifoat(CWD, failing.path(), Mode::RWXU).expect("a new FIFO");
         let _reader = open(&failing.path(), OFlags::RDONLY).expect("no wait for a writer");
         fs::write(failing.path(), hosts).expect("room in the FIFO");
