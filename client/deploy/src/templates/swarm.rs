@@ -137,38 +137,35 @@ pub(crate) fn with_place(template: &str, node: &str, slot: Option<u32>) -> Strin
     template.replace("{{.Node.Hostname}}", node).replace(SLOT, &slot)
 }
 
-/// Whether a template can give a container of the service `service_name` this host name. Only the
-/// service's name and the slot are expanded. With any other field, the name must have the template's
-/// texts in order, and those must tell it from the names of other services.
+/// Whether a template can give a container of the service `service_name` this host name. A field
+/// other than the service's name and the slot matches any text. A template without a letter or a
+/// digit of its own would match the names of other services, so it matches none.
 pub(crate) fn may_give_hostname(template: &str, service_name: &str, hostname: &str) -> bool {
     let hostname = hostname.to_lowercase();
-    let mut rest = hostname.as_str();
-    let mut follows_unknown = false;
+    // What can remain of the name after the parts so far, the longest first.
+    let mut rests = vec![hostname.as_str()];
     let mut has_word = false;
     for part in parse(template).unwrap_or_default() {
-        let text = match part {
-            Part::Text(text) => text.to_lowercase(),
-            Part::Field(".Service.Name") => service_name.to_lowercase(),
-            Part::Field(".Task.Slot") if !follows_unknown => {
-                let after = rest.trim_start_matches(|next: char| next.is_ascii_digit());
-                if after == rest {
-                    return false;
-                }
-                rest = after;
-                continue;
+        let part =
+            if part == Part::Field(".Service.Name") { Part::Text(service_name) } else { part };
+        rests = match part {
+            Part::Text(text) => {
+                has_word |= text.contains(char::is_alphanumeric);
+                let text = text.to_lowercase();
+                rests.into_iter().filter_map(|rest| rest.strip_prefix(&text)).collect()
+            }
+            Part::Field(".Task.Slot") => {
+                let is_digit = |next: char| next.is_ascii_digit();
+                let numbered = rests.into_iter().filter(|rest| rest.starts_with(is_digit));
+                numbered.map(|rest| rest.trim_start_matches(is_digit)).collect()
             }
             Part::Field(_) | Part::Label(_) => {
-                follows_unknown = true;
-                continue;
+                let Some(&longest) = rests.first() else { return false };
+                (0..=longest.len()).filter_map(|start| longest.get(start..)).collect()
             }
         };
-        has_word |= text.contains(char::is_alphanumeric);
-        match rest.split_once(&text) {
-            Some((before, after)) if follows_unknown || before.is_empty() => rest = after,
-            _ => return false,
-        }
     }
-    if follows_unknown { has_word } else { rest.is_empty() }
+    has_word && rests.contains(&"")
 }
 
 struct Resolver<'a> {

@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn a_service_has_the_names_of_its_replicas_and_of_its_hostname() {
         let generated = ["shop-db-2", "shop_db_2", "Shop_db.2", "shop_db.standby"];
-        let of_others = ["shop-db-backup-1", "shop_db2.1", "cache", "etcd-proxy"];
+        let of_others = ["shop-db-backup-1", "shop_db2.1", "cache", "etcd-proxy", "h1-pgadmin"];
         for (hostname, stated) in [
             ("", None),
             ("Primary", Some("primary")),
@@ -138,7 +138,7 @@ mod tests {
             ("{{.Service.Name}}-{{ .Task.Slot }}", Some("shop_db-3")),
             ("pg-{{.Node.Hostname}}", Some("pg-h1")),
             ("{{.Node.Hostname}}-pg", Some("h1-pg")),
-            ("{{.Node.Hostname}}-pg-{{.Task.Slot}}", Some("h1-pg-2")),
+            ("{{.Node.Hostname}}-db-{{.Task.Slot}}", Some("h1-db-2")),
             ("{{.Node.Hostname}}-{{.Task.Slot}}", None),
         ] {
             let planned = Planned { labels: Labels::new(), hostname: hostname.into() };
