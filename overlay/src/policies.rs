@@ -50,9 +50,6 @@ pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 /// both directions are recorded.
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
-/// The capacity of a watched network's sets. Another value would replace the bridge table in an
-/// upgrade, and lose the connections that [`SEEN`] has recorded.
-const WATCH_SET_SIZE: usize = 65_535;
 /// How long an element of `REFUSED` or `SEEN` remains after its last packet, in whole hours.
 pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -249,8 +246,8 @@ pub(crate) fn refusals() -> Ruleset {
     let mut rules = Ruleset::default();
     rules.counters.insert("refused_by_policy".into());
     for (_, address, digit) in FAMILIES {
-        rules.sets.insert(format!("policy_refused{digit}"), flow_set(address, DYNAMIC_SET_SIZE));
-        rules.sets.insert(format!("policy_told{digit}"), senders(address, DYNAMIC_SET_SIZE));
+        rules.sets.insert(format!("policy_refused{digit}"), flow_set(address));
+        rules.sets.insert(format!("policy_told{digit}"), senders(address));
     }
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
     let mut refuse = vec!["counter name refused_by_policy".to_string()];
@@ -416,8 +413,8 @@ fn watch(network: &NetworkIntent) -> Ruleset {
             "update @policy_news{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} accept"
         ));
         watch.push(format!("update @policy_seen{digit} {{ {flow} counter }}"));
-        rules.sets.insert(format!("policy_seen{digit}"), flow_set(address, WATCH_SET_SIZE));
-        rules.sets.insert(format!("policy_news{digit}"), senders(address, WATCH_SET_SIZE));
+        rules.sets.insert(format!("policy_seen{digit}"), flow_set(address));
+        rules.sets.insert(format!("policy_news{digit}"), senders(address));
     }
     let watch = Chain::base("type filter hook prerouting priority -286", watch);
     rules.chains.insert("policy_watch".into(), watch);
@@ -425,16 +422,18 @@ fn watch(network: &NetworkIntent) -> Ruleset {
 }
 
 /// A dynamic set keyed by `CLIENT . SERVER . PROTOCOL . PORT`.
-fn flow_set(address: &str, size: usize) -> Set {
+fn flow_set(address: &str) -> Set {
     let hours = FLOWS_TIMEOUT.as_secs() / 3600;
     Set::from_spec(format!(
-        "type {address} . {address} . inet_proto . inet_service; size {size}; flags dynamic,timeout; timeout {hours}h; counter"
+        "type {address} . {address} . inet_proto . inet_service; size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout {hours}h; counter"
     ))
 }
 
 /// A dynamic set of source addresses, each with a rate limiter.
-fn senders(address: &str, size: usize) -> Set {
-    Set::from_spec(format!("type {address}; size {size}; flags dynamic,timeout; timeout 1h"))
+fn senders(address: &str) -> Set {
+    Set::from_spec(format!(
+        "type {address}; size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout 1h"
+    ))
 }
 
 /// Matches IPv6 neighbour discovery.

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nft::{Chain, Rules, Ruleset, Set, SharedChain};
+use nft::{Chain, DYNAMIC_SET_SIZE, Rules, Ruleset, Set, SharedChain};
 use types::{MacAddr, link_local};
 
 use super::mac_hosts;
 use crate::intent::{Ports, Underlay};
-use crate::names::{LINK_GROUP, TUNNEL};
+use crate::names::LINK_GROUP;
 use crate::policies;
 
 /// The ephemeral source ports of outbound connections.
@@ -336,8 +336,6 @@ pub(crate) fn routed_prefixes(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Rules
 /// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and
 /// neighbour discovery.
 pub(crate) fn guards(tunnel: &str) -> Ruleset {
-    // Quotes around a plain name would change the table's digest, and replace it in an upgrade.
-    let tunnel = if tunnel == TUNNEL { tunnel.to_owned() } else { format!("{tunnel:?}") };
     let mut rules = ruleset(
         &[
             ("port_mac", "type ifname . ether_addr"),
@@ -444,9 +442,11 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                     "type filter hook prerouting priority -300",
                     [
                         &format!(
-                            "iifname {tunnel} ether type vmap {{ ip : jump ip4_roles, ip6 : jump ip6_roles }}"
+                            r#"iifname "{tunnel}" ether type vmap {{ arp : accept, ip : goto ip4_roles, ip6 : goto ip6_roles }}"#
                         ),
-                        &format!("iifname {tunnel} accept"),
+                        // A VLAN tag would hide a packet from all other rules, and Linux ignores a
+                        // tag with ID 0.
+                        &format!(r#"iifname "{tunnel}" counter name ethertype drop"#),
                         "iifname . ether saddr != @port_mac counter name source_mac drop",
                         "ether type vmap { arp : goto arp_in, ip : goto ip4_in, ip6 : goto ip6_in }",
                         "counter name ethertype drop",
@@ -479,9 +479,10 @@ pub(crate) fn multicast(tunnel: &str) -> Ruleset {
     // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints
     // would learn this router's MAC for their own gateway.
     let own = [format!(r#"oifname "{tunnel}" {} drop"#, TO_ONE.replace("==", "!="))];
-    // Another size would replace the bridge table in an upgrade: see `WATCH_SET_SIZE`.
+    let senders =
+        format!("type ifname; size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout 1m");
     ruleset(
-        &[("multicast_senders", "type ifname; size 65535; flags dynamic,timeout; timeout 1m")],
+        &[("multicast_senders", &senders)],
         &["multicast_limit"],
         [
             ("multicast", Chain::base("type filter hook forward priority filter", out)),

@@ -63,6 +63,32 @@ async fn sandbox_cannot_spoof_addresses() {
     assert!(a.drops(app, "source_mac").await > 0);
 }
 
+#[tokio::test]
+#[ignore = "needs root"]
+async fn tagged_frames_from_another_host_are_dropped() {
+    let lab = three().await;
+    let [a, b] = &lab.hosts;
+    let server = a.sandbox("c").run(|| UdpSocket::bind("0.0.0.0:9"));
+    let server = server.expect("entered").expect("bound");
+    server.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    // From `e` to port 9 of `c`, without its payload of one byte.
+    let macs = "024200000105024200000109";
+    let datagram = "08004500001d00010000401163c20a8001090a80010503e7000900090000";
+    let tags = ["81000000", "88a80000", "8100000081000000"];
+    let tagged = tags.map(|tag| format!("{macs}{tag}{datagram}01")).join(" ");
+    // Writing to the tunnel skips the sending host's rules.
+    let script = "import socket, sys
+s = socket.socket(17, 3)
+s.bind((\"vx0\", 0))
+for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
+    let network = NetnsKey::Network(APP);
+    sh(&b.netns(&network), &format!("python3 -c '{script}' {tagged} {macs}{datagram}00"));
+    let mut is_tagged = [0];
+    server.recv(&mut is_tagged).expect("the untagged frame arrives");
+    assert_eq!(is_tagged, [0]);
+    assert_eq!(a.drops(network, "ethertype").await, tags.len() as u64);
+}
+
 /// With hundreds of ports, flooding router solicitations and MLD reports would be the largest cost
 /// of a new sandbox.
 #[tokio::test]

@@ -331,12 +331,11 @@ mod tests {
         assert!(updates > 0);
     }
 
-    /// The kernel preallocates buckets for the low 16 bits of a set's size. Bridge tables are
-    /// exempt, because an upgrade that changed them would lose a watched network's connections.
+    /// The kernel preallocates buckets for the low 16 bits of a set's size.
     #[test]
     fn dynamic_sets_start_with_a_small_hash_table() {
         let mut checked = 0;
-        for (_, _, table) in sample_tables().into_iter().filter(|table| table.1 == Family::Inet) {
+        for (_, _, table) in sample_tables() {
             let Shape::Rules(ruleset) = table.shape else { panic!("a sample table has rules") };
             for (name, set) in &ruleset.sets {
                 let size = set.spec.split("; ").find_map(|part| part.strip_prefix("size "));
