@@ -3,7 +3,7 @@
 # Cryptography and the runtime stay uninstrumented: their coverage does not guide the fuzzer, and it is slow.
 set -euo pipefail
 case ${CARGO_CRATE_NAME:-} in
-dns | gossip | keeper | compose | wireguard | types | bincode | foca | granit_parser | hickory_proto | hickory_server | serde_json)
+dns | gossip | keeper | compose | wireguard | fastpath_core | types | bincode | foca | granit_parser | hickory_proto | hickory_server | serde_json)
     exec "$@" -Cpasses=sancov-module \
         -Cllvm-args=-sanitizer-coverage-level=4 \
         -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \

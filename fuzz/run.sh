@@ -9,7 +9,7 @@ if ! [[ $seconds =~ ^[1-9][0-9]*$ ]]; then
     echo "usage: $0 [SECONDS [TARGET...]]" >&2
     exit 2
 fi
-if [ ${#targets[@]} -eq 0 ]; then targets=(record message datagram keeper dns wireguard compose dotenv); fi
+if [ ${#targets[@]} -eq 0 ]; then targets=(record message datagram keeper dns wireguard stage compose dotenv); fi
 
 # Start from the workspace's lock file, so that the fuzzed dependency versions are the released ones.
 cp ../Cargo.lock .

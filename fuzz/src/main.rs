@@ -18,6 +18,7 @@ static TARGET: LazyLock<Target> =
         "keeper" => (keeper::fuzz::seeds, keeper::fuzz::run),
         "dns" => (dns::server::fuzz::seeds, dns::server::fuzz::run),
         "wireguard" => (wireguard::fuzz::seeds, wireguard::fuzz::run),
+        "stage" => (fastpath_core::stage::fuzz::seeds, fastpath_core::stage::fuzz::run),
         "compose" => (compose::fuzz::compose::seeds, compose::fuzz::compose::run),
         "dotenv" => (compose::fuzz::dotenv::seeds, compose::fuzz::dotenv::run),
         other => panic!("unknown target {other}: see fuzz/README.md"),

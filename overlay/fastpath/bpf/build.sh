@@ -1,7 +1,7 @@
 #!/bin/bash
-# Compiles the programs to fastpath.o, and lists their sources in fastpath.sha256. Both are committed, so that `cargo install` needs no other tool.
-#   build.sh           writes both files
-#   build.sh --check   fails if the object does not match its sources
+# Compiles the programs to fastpath.o and stage.o, and lists their sources in fastpath.sha256. All are committed, so that `cargo install` needs no other tool.
+#   build.sh           writes these files
+#   build.sh --check   fails if an object does not match its sources
 #   build.sh --lint    checks the format and the lints, with any toolchain
 # The first two add the pinned compiler's sources with rustup, and build the pinned linker once, in the target directory.
 set -euo pipefail
@@ -10,7 +10,8 @@ rust_version=1.100.1
 linker_version=0.13.0
 target=$(cd ../../.. && realpath -m "${CARGO_TARGET_DIR:-target}/bpf")
 linker=$target/bpf-linker-$linker_version-rust-$rust_version
-object=$target/bpfel-unknown-none/release/fastpath-programs
+built=$target/bpfel-unknown-none/release
+objects=(fastpath stage)
 
 # The caller's settings for cargo would change the object.
 unset "${!CARGO_PROFILE_@}" "${!CARGO_BUILD_@}" CARGO_INCREMENTAL CARGO_TARGET_DIR RUSTFLAGS RUSTC_WORKSPACE_WRAPPER RUSTC_WRAPPER
@@ -44,20 +45,22 @@ compile() {
 case "$*" in
 '')
     compile
-    install -m 644 "$object" fastpath.o
+    for object in "${objects[@]}"; do install -m 644 "$built/$object" "$object.o"; done
     find src ../core/src -name '*.rs' ! -path '*/tests*' | LC_ALL=C sort |
-        xargs sha256sum fastpath.o build.sh Cargo.toml Cargo.lock ../core/Cargo.toml >fastpath.sha256
+        xargs sha256sum "${objects[@]/%/.o}" build.sh Cargo.toml Cargo.lock ../core/Cargo.toml >fastpath.sha256
     ;;
 --check)
     compile
-    if ! cmp -s "$object" fastpath.o; then
-        echo "fastpath.o does not match its sources: run overlay/fastpath/bpf/build.sh and commit the result" >&2
-        exit 1
-    fi
+    for object in "${objects[@]}"; do
+        if ! cmp -s "$built/$object" "$object.o"; then
+            echo "$object.o does not match its sources: run overlay/fastpath/bpf/build.sh and commit the result" >&2
+            exit 1
+        fi
+    done
     ;;
 --lint)
     cargo fmt --check
-    RUSTC_BOOTSTRAP=fastpath_programs cargo clippy --quiet --locked --release --target-dir "$target" -- -D warnings
+    RUSTC_BOOTSTRAP=kernel cargo clippy --quiet --locked --release --target-dir "$target" -- -D warnings
     ;;
 *)
     echo "usage: build.sh [--check | --lint]" >&2

@@ -2,7 +2,7 @@
 //! proportion to the change.
 
 #[cfg(test)]
-mod samples;
+pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
 

@@ -1,5 +1,5 @@
-//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, identified by
-//! priority, handle and name.
+//! Finds, attaches and detaches overlayd's tc filters. A link has at most one in each [`Layer`],
+//! identified by priority, handle and name.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -12,12 +12,18 @@ use overlay::kernel::netns::Mounts;
 use overlay::{NETWORK_BRIDGE, NetnsKey, UPLINK, is_handoff, port_mac};
 
 use crate::error::{Error, Failures};
+use crate::loader::Loaded;
 use crate::netlink::{Link, Netlink};
-use crate::object::{Loaded, Program};
+use crate::object::Program;
 
-/// Filters run in ascending order, and `tc` assigns priorities from 49152 downwards, so other
-/// filters see a packet first.
-const PRIORITY: u16 = 65000;
+/// The priority of a filter. Filters run in ascending order, and `tc` assigns priorities from 49152
+/// downwards, so other filters see a packet first.
+#[derive(Clone, Copy)]
+pub(crate) enum Layer {
+    Stage = 64999,
+    FastPath = 65000,
+}
+
 const HANDLE: TcHandle = TcHandle { major: 0, minor: 0x6f76 };
 const NAME_PREFIX: &str = "overlayd:";
 
@@ -35,21 +41,28 @@ pub(crate) struct Filter {
     pub(crate) slot: u16,
 }
 
-/// What a link has at overlayd's priority.
+/// What a link has at a layer's priority.
 pub(crate) enum Occupant {
     None,
     Ours(Filter),
     Foreign,
 }
 
-pub(crate) fn find(netlink: &mut Netlink, link: &Link) -> Result<Occupant, Error> {
+impl Occupant {
+    /// Whether it is this program, with this slot.
+    pub(crate) fn is(&self, program: &Loaded, slot: u16) -> bool {
+        matches!(self, Self::Ours(ours) if ours.program_id == program.id && ours.slot == slot)
+    }
+}
+
+pub(crate) fn find(netlink: &mut Netlink, link: &Link, layer: Layer) -> Result<Occupant, Error> {
     let action = format!("list the filters of {}", link.name);
     let mut occupant = Occupant::None;
     for payload in list(netlink, link, hook(&netlink.namespace, link))
         .map_err(|e| netlink.error(&action, &e))?
     {
         let header = TcHeader::parse(&payload).map_err(|e| netlink.error(&action, &e))?;
-        if header.info >> 16 != u32::from(PRIORITY) {
+        if header.info >> 16 != layer as u32 {
             continue;
         }
         let attributes = TcMessage::parse(&payload[..]).map(|m| m.attributes).unwrap_or_default();
@@ -83,10 +96,27 @@ fn parse_ours(attributes: &[TcAttribute]) -> Option<Filter> {
     (!filter.name.is_empty()).then_some(filter)
 }
 
-/// Adds a filter, and a `clsact` qdisc if the link has no ingress qdisc. Never overwrites a filter.
-pub(crate) fn add(
+/// Attaches a program in place of the `occupant` that [`find`] reported.
+pub(crate) fn attach(
     netlink: &mut Netlink,
     link: &Link,
+    layer: Layer,
+    occupant: &Occupant,
+    program: &Loaded,
+    slot: u16,
+) -> Result<(), Error> {
+    match occupant {
+        Occupant::None => add(netlink, link, layer, program, slot),
+        Occupant::Ours(_) => replace(netlink, link, layer, program, slot),
+        Occupant::Foreign => Err(conflict(netlink, link, layer)),
+    }
+}
+
+/// Adds a filter, and a `clsact` qdisc if the link has no ingress qdisc. Never overwrites a filter.
+fn add(
+    netlink: &mut Netlink,
+    link: &Link,
+    layer: Layer,
     program: &Loaded,
     slot: u16,
 ) -> Result<(), Error> {
@@ -97,7 +127,7 @@ pub(crate) fn add(
         Err(e) if e.errno != libc::EEXIST => {
             Err(netlink.error(&format!("add a clsact qdisc to {}", link.name), &e))
         }
-        _ => write(netlink, link, program, slot, NLM_F_CREATE | NLM_F_EXCL),
+        _ => write(netlink, link, layer, program, slot, NLM_F_CREATE | NLM_F_EXCL),
     }
 }
 
@@ -105,39 +135,42 @@ pub(crate) fn add(
 pub(crate) fn replace(
     netlink: &mut Netlink,
     link: &Link,
+    layer: Layer,
     program: &Loaded,
     slot: u16,
 ) -> Result<(), Error> {
-    write(netlink, link, program, slot, NLM_F_REPLACE)
+    write(netlink, link, layer, program, slot, NLM_F_REPLACE)
 }
 
 fn write(
     netlink: &mut Netlink,
     link: &Link,
+    layer: Layer,
     loaded: &Loaded,
     slot: u16,
     flags: u16,
 ) -> Result<(), Error> {
-    let name = loaded.program.name();
+    let name = loaded.name;
     let options = [
         Bpf::ProgFd(loaded.fd()),
-        Bpf::ProgName(format!("{NAME_PREFIX}{}", loaded.program.filter_name())),
+        Bpf::ProgName(format!("{NAME_PREFIX}{}", loaded.filter_name)),
         Bpf::Flags(TcBpfFlags::DirectAction),
         Bpf::ClassId(TcHandle { major: 0, minor: slot }),
     ];
-    let mut message = filter(&netlink.namespace, link);
+    let mut message = filter(&netlink.namespace, link, layer);
     message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
     let written = netlink.socket.request(Message::NewTrafficFilter(message), flags);
     written.map(drop).map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
 }
 
-/// Detaches the filter that [`find`] reported as ours.
+/// Detaches the fast path's filter that [`find`] reported as ours.
 ///
 /// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs
 /// until they are deleted, because a link drops packets while its qdiscs change.
 pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
     let mut detach = || -> Result<(), NetlinkError> {
-        netlink.socket.request(Message::DelTrafficFilter(filter(&netlink.namespace, link)), 0)?;
+        let message = filter(&netlink.namespace, link, Layer::FastPath);
+        netlink.socket.request(Message::DelTrafficFilter(message), 0)?;
         if ours.name != Program::FromUnderlay.name()
             || !list(netlink, link, INGRESS)?.is_empty()
             || !list(netlink, link, EGRESS)?.is_empty()
@@ -171,7 +204,9 @@ pub(crate) fn uplink_program(mounts: &Mounts) -> Option<u32> {
     mounted_networks(mounts).ok()?.into_iter().find_map(|vni| {
         let mut network = Netlink::network(mounts, vni).ok()??;
         let uplink = network.link_named(UPLINK).ok()??;
-        let Occupant::Ours(filter) = find(&mut network, &uplink).ok()? else { return None };
+        let Occupant::Ours(filter) = find(&mut network, &uplink, Layer::FastPath).ok()? else {
+            return None;
+        };
         Some(filter.program_id)
     })
 }
@@ -194,10 +229,11 @@ pub(crate) fn would_interrupt(mounts: &Mounts, vxlan_port: u16) -> Result<bool, 
     Ok(false)
 }
 
-/// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does
+/// Calls `action` for each of a layer's filters in the host and in all networks. A failure does
 /// not stop the others.
 pub(crate) fn for_each(
     mounts: &Mounts,
+    layer: Layer,
     mut action: impl FnMut(&mut Netlink, &Link, &Filter) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut failures = Failures::default();
@@ -206,7 +242,7 @@ pub(crate) fn for_each(
     for netlink in std::iter::once(Netlink::host()).chain(networks) {
         let Some(mut netlink) = failures.check(netlink) else { continue };
         for link in failures.check(netlink.links()).unwrap_or_default() {
-            if let Some(Occupant::Ours(filter)) = failures.check(find(&mut netlink, &link)) {
+            if let Some(Occupant::Ours(filter)) = failures.check(find(&mut netlink, &link, layer)) {
                 failures.check(action(&mut netlink, &link, &filter));
             }
         }
@@ -214,13 +250,13 @@ pub(crate) fn for_each(
     failures.into_result()
 }
 
-/// Detaches all of overlayd's filters. The programs through which packets enter the fast path are
+/// Detaches all of the fast path's filters. The programs through which packets enter the fast path are
 /// detached first, so that no frame is sent over a handoff link that has no program at its other
 /// end.
 pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     let mut seen = 0;
     let mut removed = 0;
-    let first = for_each(mounts, |netlink, link, filter| {
+    let first = for_each(mounts, Layer::FastPath, |netlink, link, filter| {
         seen += 1;
         match Program::entry_point(&filter.name) {
             Some(_) => detach(netlink, link, filter).map(|()| removed += 1),
@@ -229,7 +265,7 @@ pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     });
     if first.is_err() || seen > removed {
         // This also retries what failed above.
-        for_each(mounts, |netlink, link, filter| {
+        for_each(mounts, Layer::FastPath, |netlink, link, filter| {
             detach(netlink, link, filter).map(|()| removed += 1)
         })?;
     }
@@ -251,11 +287,11 @@ fn hook(namespace: &NetnsKey, link: &Link) -> TcHandle {
     if *namespace != NetnsKey::Host && link.name == NETWORK_BRIDGE { EGRESS } else { INGRESS }
 }
 
-fn filter(namespace: &NetnsKey, link: &Link) -> TcMessage {
+fn filter(namespace: &NetnsKey, link: &Link, layer: Layer) -> TcMessage {
     let mut message = TcMessage::with_index(link.index.cast_signed());
     message.header.parent = hook(namespace, link);
     message.header.handle = HANDLE;
-    message.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    message.header.info = (layer as u32) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.into()));
     message
 }
@@ -269,9 +305,9 @@ fn clsact(link: &Link) -> TcMessage {
 }
 
 /// The error for a link where [`find`] reported another program's filter.
-pub(crate) fn conflict(netlink: &Netlink, link: &Link) -> Error {
+fn conflict(netlink: &Netlink, link: &Link, layer: Layer) -> Error {
     Error(format!(
-        "{}: {} has another program's tc filter at ingress priority {PRIORITY}; move that filter to use the fast path there",
-        netlink.namespace, link.name
+        "{}: {} has another program's tc filter at priority {}; move that filter to another priority",
+        netlink.namespace, link.name, layer as u32
     ))
 }

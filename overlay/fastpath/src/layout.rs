@@ -98,8 +98,7 @@ pub(crate) fn rule(vni: u32, rule: AllowRule) -> Rule {
         AllowRule::Host(group, client) => (group, client.into(), None),
         AllowRule::Port(group, client, port) => (group, client.into(), Some(port)),
         AllowRule::AnySource(group, port) => (group, Address::UNSPECIFIED, Some(port)),
-        // No packet has this source, so the ordinary path decides.
-        AllowRule::Mesh(group, port) => (group, Address([u32::MAX; _]), Some(port)),
+        AllowRule::Mesh(group, port) => (group, Rule::MESH, Some(port)),
     };
     let (protocol, port) =
         port.map_or((0, 0), |(protocol, port)| (u16::from(protocol.number()), port));

@@ -2,13 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
 
-use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo};
-use aya::programs::{
-    ProgramError, ProgramFd, SchedClassifier, TestRun, TestRunOptions, loaded_programs,
-};
+use aya::maps::{Array, HashMap, Map, MapData};
+use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
 use fastpath_core::flow::{Flow, FlowKey, MAX_PROVISIONAL};
 use fastpath_core::tables::{
@@ -21,6 +18,7 @@ use crate::desired::Key;
 use crate::error::Error;
 use crate::features::Features;
 use crate::layout::{self, BackendTraffic, Connection};
+use crate::loader::{Loaded, errno, load_program, maps_of, take_map};
 
 const BACKEND_BYTES: &str = "backend_bytes";
 /// As that of the routers' counters.
@@ -79,19 +77,6 @@ impl Program {
     }
 }
 
-/// A program in the kernel.
-pub(crate) struct Loaded {
-    pub(crate) program: Program,
-    pub(crate) id: u32,
-    fd: ProgramFd,
-}
-
-impl Loaded {
-    pub(crate) fn fd(&self) -> u32 {
-        self.fd.as_fd().as_raw_fd().cast_unsigned()
-    }
-}
-
 pub(crate) struct Object {
     /// In the order of `Program::ALL`.
     programs: Vec<Loaded>,
@@ -115,7 +100,9 @@ impl Object {
         let mut ebpf = EbpfLoader::new()
             .load(include_bytes_aligned!("../bpf/fastpath.o"))
             .map_err(|e| Error::new("cannot create the eBPF maps", &e))?;
-        let programs = Program::ALL.into_iter().map(|program| load_program(&mut ebpf, program));
+        let programs = Program::ALL
+            .into_iter()
+            .map(|program| load_program(&mut ebpf, program.name(), program.filter_name()));
         let programs = programs.collect::<Result<_, _>>()?;
         let features = Features::detect(probe(&mut ebpf) == Some(true));
         let mut in_kernel: Array<MapData, KernelFeatures> = take_map(&mut ebpf, "kernel_features")?;
@@ -296,10 +283,7 @@ impl Object {
 
     /// Continues the counters of an earlier agent's program. `None` if it has none.
     pub(crate) fn copy_counters(&mut self, program_id: u32) -> Option<()> {
-        let program = loaded_programs().flatten().find(|program| program.id() == program_id)?;
-        let map_id = program.map_ids().ok()??.into_iter().find(|id| {
-            MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str() == Some(BACKEND_BYTES))
-        })?;
+        let map_id = maps_of(&[program_id].into()).ok()?.get(BACKEND_BYTES)?.id();
         let map = Map::from_map_data(MapData::from_id(map_id).ok()?).ok()?;
         for (key, bytes) in read_counters(&Counters::try_from(map).ok()?) {
             self.backend_bytes.insert(&key, &bytes, 0).ok()?;
@@ -329,47 +313,4 @@ fn probe(ebpf: &mut Ebpf) -> Option<bool> {
     frame[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);
     let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::default() };
     Some(program.test_run(options).ok()?.return_value == 1)
-}
-
-fn load_program(ebpf: &mut Ebpf, program: Program) -> Result<Loaded, Error> {
-    let name = program.name();
-    let found = ebpf.program_mut(name).ok_or_else(|| missing(name))?;
-    let mut load = || {
-        let classifier: &mut SchedClassifier = found.try_into()?;
-        classifier.load()?;
-        let id = classifier.info()?.id();
-        let fd = classifier.fd()?.try_clone()?;
-        Ok(Loaded { program, id, fd })
-    };
-    let what = format!("cannot load the eBPF program {name}");
-    load().map_err(|error| match error {
-        ProgramError::LoadError { io_error, verifier_log } => {
-            // The log ends with the reason, followed by statistics.
-            let log = verifier_log.to_string();
-            let statistics = ["processed ", "verification time", "stack depth"];
-            let is_reason =
-                |line: &&str| !line.is_empty() && !statistics.iter().any(|s| line.starts_with(s));
-            match log.lines().rfind(is_reason) {
-                Some(reason) => Error(format!("{what}: {io_error}: {reason}")),
-                None => Error::new(&what, &io_error),
-            }
-        }
-        error => Error::new(&what, &error),
-    })
-}
-
-fn take_map<M: TryFrom<Map, Error = MapError>>(ebpf: &mut Ebpf, name: &str) -> Result<M, Error> {
-    let map = ebpf.take_map(name).ok_or_else(|| missing(name))?;
-    M::try_from(map).map_err(|e| Error::new(format!("cannot use the eBPF map {name}"), &e))
-}
-
-fn missing(name: &str) -> Error {
-    Error(format!("the eBPF object does not define {name}"))
-}
-
-fn errno(error: &MapError) -> Option<i32> {
-    match error {
-        MapError::SyscallError(error) => error.io_error.raw_os_error(),
-        _ => None,
-    }
 }

@@ -20,7 +20,7 @@ use overlay::{MacAddr, handoff_name, is_handoff, port_name};
 
 use crate::desired::{Desired, Entry, Key, keys_of};
 use crate::error::{Error, Failures};
-use crate::filters;
+use crate::filters::{self, Layer};
 use crate::input::{Input, Settings};
 use crate::layout::{self, Connection, Links};
 use crate::netlink::{Link, Netlink};
@@ -201,13 +201,13 @@ impl<'a> Pass<'a> {
     /// agent's, using `NO_SLOT`. The old programs on handoff links then get no more frames, and
     /// stay until the sync replaces them.
     fn take_over(&self) -> Result<(), Error> {
-        filters::for_each(self.mounts, |netlink, link, filter| {
+        filters::for_each(self.mounts, Layer::FastPath, |netlink, link, filter| {
             let Some(program) = Program::entry_point(&filter.name) else { return Ok(()) };
             let program = self.object.program(program);
             if filter.program_id == program.id {
                 return Ok(());
             }
-            filters::replace(netlink, link, program, NO_SLOT)
+            filters::replace(netlink, link, Layer::FastPath, program, NO_SLOT)
                 .or_else(|_| filters::detach(netlink, link, filter))
         })
     }

@@ -5,10 +5,10 @@ use fastpath_core::frame::Frame;
 use fastpath_core::policy::{Server, is_client_port};
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::wire::{End, SYN, UDP};
+use kernel::{Packet, Value, tick};
 
 use crate::flows::{continues, open_untracked, propose};
-use crate::kernel::maps::{self, Value};
-use crate::kernel::{Packet, tick};
+use crate::maps;
 use crate::published::{Translation, translate_reply};
 
 /// A packet that another host's router has forwarded to a local endpoint.

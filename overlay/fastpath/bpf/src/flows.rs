@@ -4,9 +4,9 @@ use fastpath_core::flow::{Candidate, Flow, FlowKey, Verdict};
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::Flag;
 use fastpath_core::wire::UDP;
+use kernel::{Packet, Value, tick};
 
-use crate::kernel::maps::{self, Value};
-use crate::kernel::{Packet, tick};
+use crate::maps;
 
 /// Bits of `tc_index`, which tell `from_router` about a packet that has passed the router.
 pub(crate) mod annotation {

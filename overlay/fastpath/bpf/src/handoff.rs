@@ -3,8 +3,9 @@
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::Network;
 use fastpath_core::wire::UDP;
+use kernel::{Action, Packet};
 
-use crate::kernel::{Action, Packet, maps};
+use crate::maps;
 
 /// How a frame continues. A frame on the handoff link has this in its context, with the index of its
 /// device. Other frames there come from the kernel's own use of the link.

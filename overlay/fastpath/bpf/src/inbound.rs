@@ -4,12 +4,12 @@ use fastpath_core::frame::Frame;
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::vxlan::{Outer, overhead};
 use fastpath_core::wire::{End, Family};
+use kernel::{Action, Packet, Value};
 
 use crate::external::passes_from_mesh;
 use crate::handoff::{self, Step, deliver, enter_peer, hand_off};
 use crate::isolated::Pair;
-use crate::kernel::maps::{self, Queue, Value};
-use crate::kernel::{Action, Packet};
+use crate::maps::{self, Queue};
 use crate::order::{find_queue, leave_to_device, return_ticket};
 use crate::published::{Translation, translate_remote_reply};
 use crate::resets::{requeue_reset, take_reset_flow};

@@ -10,9 +10,10 @@ use fastpath_core::frame::Frame;
 use fastpath_core::policy::{Server, is_client_port};
 use fastpath_core::tables::Endpoint;
 use fastpath_core::wire::{End, SYN};
+use kernel::{Packet, tick};
 
 use crate::flows::{continues, open_untracked, propose};
-use crate::kernel::{Packet, maps, tick};
+use crate::maps;
 
 /// The two endpoints of a packet, of which at least one is isolated.
 #[derive(Clone, Copy)]

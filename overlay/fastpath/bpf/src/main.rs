@@ -17,9 +17,6 @@
 
 #![no_std]
 #![no_main]
-// The target has no stable atomic addition.
-#![feature(core_intrinsics)]
-#![expect(internal_features)]
 #![deny(unsafe_code)]
 
 mod external;
@@ -27,8 +24,7 @@ mod flows;
 mod handoff;
 mod inbound;
 mod isolated;
-#[expect(unsafe_code)]
-mod kernel;
+mod maps;
 mod order;
 mod outbound;
 mod published;
@@ -39,8 +35,7 @@ mod vxlan;
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-
-use crate::kernel::Packet;
+use kernel::Packet;
 
 #[classifier]
 fn from_endpoint(context: TcContext) -> i32 {

@@ -8,9 +8,9 @@
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::Flag;
 use fastpath_core::wire::End;
+use kernel::{Action, Packet, Value};
 
-use crate::kernel::maps::{self, Queue, Value};
-use crate::kernel::{Action, Packet};
+use crate::maps::{self, Queue};
 
 pub(crate) fn find_queue(frame: &Frame) -> Option<Value<Queue>> {
     let ports = u32::from(frame.port(End::Source).0 ^ frame.port(End::Destination).0);

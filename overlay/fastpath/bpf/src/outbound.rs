@@ -3,12 +3,13 @@
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::wire::{End, Family};
+use kernel::{Action, Packet};
 
 use crate::external::{Exit, find_exit};
 use crate::flows::annotation;
 use crate::handoff::{self, Step, deliver, enter_peer, hand_off};
 use crate::isolated::Pair;
-use crate::kernel::{Action, Packet, maps};
+use crate::maps;
 use crate::resets::{requeue_reset, take_reset_flow};
 use crate::rewrite::forward;
 use crate::vxlan::{Outcome, encapsulate, pin_source_port};

@@ -10,10 +10,10 @@ use fastpath_core::flow::{Candidate, Flow, Kind, Pick};
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::{BackendKey, Endpoint, Network};
 use fastpath_core::wire::{Address, End, Ethernet, UDP};
+use kernel::{Packet, Value, tick};
 
 use crate::flows::{continues, learn, propose};
-use crate::kernel::maps::{self, Value};
-use crate::kernel::{Packet, tick};
+use crate::maps;
 use crate::resets::announce_reset;
 use crate::rewrite::translate;
 

@@ -9,9 +9,10 @@ use fastpath_core::flow::{Candidate, Kind};
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::wire::{ACK, Be16, End, FIN, RST};
+use kernel::{Action, Packet};
 use zerocopy::IntoBytes as _;
 
-use crate::kernel::{Action, Packet, maps};
+use crate::maps;
 use crate::rewrite::{replace_field, write_ends};
 
 const TCP_FLAGS_OFFSET: u32 = 12;

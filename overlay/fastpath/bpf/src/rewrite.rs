@@ -4,9 +4,8 @@
 use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use fastpath_core::frame::Frame;
 use fastpath_core::wire::{Address, Be16, Be32, End, Ethernet, Family, Ipv6, UDP};
+use kernel::Packet;
 use zerocopy::IntoBytes as _;
-
-use crate::kernel::Packet;
 
 const UDP_CHECKSUM_OFFSET: u32 = 6;
 const TCP_CHECKSUM_OFFSET: u32 = 16;

@@ -4,11 +4,12 @@ use fastpath_core::flow::{Candidate, FlowKey, Kind};
 use fastpath_core::frame::Frame;
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::wire::End;
+use kernel::{Action, Packet};
 
 use crate::external::find_recipient;
 use crate::flows::{annotation, learn, record_routed};
 use crate::handoff::{self, Step, deliver};
-use crate::kernel::{Action, Packet, maps};
+use crate::maps;
 use crate::published::{Translation, learn_published, translate_request};
 use crate::rewrite::forward;
 use crate::vxlan::pin_source_port;

@@ -9,9 +9,10 @@ use fastpath_core::frame::Frame;
 use fastpath_core::tables::{Endpoint, Network};
 use fastpath_core::vxlan::{Outer, Outgoing, overhead, portable_hash, source_port};
 use fastpath_core::wire::{Address, Be16, Ethernet, Family, UDP};
+use kernel::{Packet, Route};
 use zerocopy::IntoBytes as _;
 
-use crate::kernel::{Packet, Route, maps};
+use crate::maps;
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;

@@ -6,13 +6,14 @@
 //! No function may panic or loop without a constant bound, because the verifier would refuse it.
 //! Run `bpf/build.sh` after a change.
 
-#![cfg_attr(not(test), no_std)]
+#![cfg_attr(not(any(test, feature = "fuzzing")), no_std)]
 
 pub mod checksum;
 pub mod flow;
 pub mod frame;
 pub mod icmp;
 pub mod policy;
+pub mod stage;
 pub mod tables;
 pub mod vxlan;
 pub mod wire;

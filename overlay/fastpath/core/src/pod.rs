@@ -3,6 +3,7 @@
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::flow::{Flow, FlowKey};
+use crate::stage::maps;
 use crate::tables::{BackendKey, Endpoint, EndpointKey, KernelFeatures, Network, Rule};
 use crate::wire::Address;
 
@@ -15,3 +16,5 @@ macro_rules! pod {
 }
 
 pod!(Address, BackendKey, Endpoint, EndpointKey, Flow, FlowKey, KernelFeatures, Network, Rule);
+pod!(maps::Flow, maps::Member, maps::MemberKey, maps::Network);
+pod!(maps::OwnerKey, maps::Router, maps::Totals);

@@ -15,6 +15,18 @@ pub const fn is_client_port(port: Be16) -> bool {
     port.get() >= FIRST_CLIENT_PORT
 }
 
+impl Rule {
+    /// The client of the rules for other hosts' routing mesh. No packet has this source.
+    pub const MESH: Address = Address([u32::MAX; _]);
+
+    /// Whether this rule exists, or one for all ports of its client or for all clients of its port.
+    pub fn is_allowed(self, mut has_rule: impl FnMut(&Self) -> bool) -> bool {
+        has_rule(&self)
+            || has_rule(&Self { port: Be16(0), protocol: 0, ..self })
+            || has_rule(&Self { client: Address::UNSPECIFIED, ..self })
+    }
+}
+
 /// The end of a packet that is taken for the server.
 #[derive(Clone, Copy)]
 pub struct Server<'a> {
@@ -29,16 +41,8 @@ pub struct Server<'a> {
 impl Server<'_> {
     /// Whether the endpoint at the frame's other end may reach this one.
     pub fn allows(self, frame: &Frame, has_rule: impl Fn(&Rule) -> bool) -> bool {
-        if !self.endpoint.is_isolated() {
-            return true;
-        }
-        let mut rule = self.rule(frame, frame.address(self.end.other()));
-        if has_rule(&rule) {
-            return true;
-        }
-        rule.port = Be16(0);
-        rule.protocol = 0;
-        has_rule(&rule) || self.allows_all(frame, has_rule)
+        !self.endpoint.is_isolated()
+            || self.rule(frame, frame.address(self.end.other())).is_allowed(has_rule)
     }
 
     /// Whether any client may reach this port.

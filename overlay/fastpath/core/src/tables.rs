@@ -89,7 +89,7 @@ pub struct Addressing {
 }
 
 /// The key of an [`Endpoint`].
-#[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct EndpointKey {
     /// Its network.
@@ -167,7 +167,7 @@ pub struct Rule {
     pub vni: u32,
     /// The servers' policy group.
     pub group: u32,
-    /// The client's address, or zeros for any client.
+    /// The client's address, zeros for any client, or [`Self::MESH`].
     pub client: Address,
     /// The server's port, or 0 for any port.
     pub port: Be16,

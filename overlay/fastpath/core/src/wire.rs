@@ -45,7 +45,7 @@ impl Be32 {
 }
 
 /// An Ethernet address.
-#[derive(Clone, Copy, Debug, Default, Eq, FromBytes, IntoBytes, Immutable)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable)]
 #[repr(transparent)]
 pub struct Mac([u16; 3]);
 
@@ -176,6 +176,10 @@ pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 /// The IP protocol number of ICMPv6.
 pub const ICMPV6: u8 = 58;
+/// The IP protocol number of SCTP.
+pub const SCTP: u8 = 132;
+/// The IP protocol number of UDP-Lite.
+pub const UDP_LITE: u8 = 136;
 
 /// TCP's flag for the end of the data.
 pub const FIN: u8 = 0x01;

@@ -9,7 +9,7 @@ use overlay::NetnsKey;
 use super::{Mode, Pass};
 use crate::desired::Key;
 use crate::error::Error;
-use crate::filters::{self, Occupant};
+use crate::filters::{self, Layer, Occupant};
 use crate::netlink::{Link, Netlink};
 use crate::object::Program;
 
@@ -30,9 +30,8 @@ impl Pass<'_> {
         program: Program,
         slot: u16,
     ) -> Result<(), Error> {
-        let id = self.object.program(program).id;
-        let occupant = filters::find(netlink, link)?;
-        if matches!(&occupant, Occupant::Ours(ours) if (ours.program_id, ours.slot) == (id, slot)) {
+        let occupant = filters::find(netlink, link, Layer::FastPath)?;
+        if occupant.is(self.object.program(program), slot) {
             return Ok(());
         }
         let step = format_args!("attach fast path filter {} to {}", program.name(), link.name);
@@ -40,15 +39,13 @@ impl Pass<'_> {
             return Ok(());
         }
         let program = self.object.program(program);
-        match occupant {
-            Occupant::None => filters::add(netlink, link, program, slot),
-            Occupant::Ours(_) => filters::replace(netlink, link, program, slot),
-            Occupant::Foreign => Err(filters::conflict(netlink, link)),
-        }
+        filters::attach(netlink, link, Layer::FastPath, &occupant, program, slot)
     }
 
     pub(super) fn detach(&mut self, netlink: &mut Netlink, link: &Link) -> Result<(), Error> {
-        let Occupant::Ours(ours) = filters::find(netlink, link)? else { return Ok(()) };
+        let Occupant::Ours(ours) = filters::find(netlink, link, Layer::FastPath)? else {
+            return Ok(());
+        };
         let step = format_args!("detach fast path filter {} from {}", ours.name, link.name);
         if self.step(&netlink.namespace, step) {
             filters::detach(netlink, link, &ours)?;

@@ -10,6 +10,7 @@ use aya_ebpf::bindings::{
 use aya_ebpf::programs::TcContext;
 use aya_ebpf::{EbpfContext as _, check_bounds_signed, helpers};
 use fastpath_core::frame::Frame;
+use fastpath_core::stage::headers::Source;
 use fastpath_core::wire::{Address, Be16, Family, Mac};
 
 const PACKET_HOST: u32 = 0;
@@ -17,34 +18,34 @@ const PACKET_HOST: u32 = 0;
 /// What a program returns.
 #[derive(Clone, Copy)]
 #[must_use]
-pub(crate) struct Action(i32);
+pub struct Action(i32);
 
 impl Action {
     /// Continues with the next filter, and then with the kernel's ordinary path.
-    pub(crate) const DECLINE: Self = Self(TC_ACT_UNSPEC);
-    pub(crate) const DROP: Self = Self(TC_ACT_SHOT);
+    pub const DECLINE: Self = Self(TC_ACT_UNSPEC);
+    pub const DROP: Self = Self(TC_ACT_SHOT);
     /// Frees the packet without counting a drop.
-    pub(crate) const CONSUME: Self = Self(TC_ACT_STOLEN);
+    pub const CONSUME: Self = Self(TC_ACT_STOLEN);
 
     /// Sends the packet through a device.
-    pub(crate) fn send(device: u32) -> Self {
+    pub fn send(device: u32) -> Self {
         // SAFETY: the helper takes no pointer.
         Self(unsafe { helpers::bpf_redirect(device, 0) } as i32)
     }
 
     /// Queues the packet as if a device had received it.
-    pub(crate) fn receive(device: u32) -> Self {
+    pub fn receive(device: u32) -> Self {
         // SAFETY: the helper takes no pointer.
         Self(unsafe { helpers::bpf_redirect(device, BPF_F_INGRESS as u64) } as i32)
     }
 
     /// Continues at once on the ingress of a veth device's peer.
-    pub(crate) fn redirect_peer(device: u32) -> Self {
+    pub fn redirect_peer(device: u32) -> Self {
         // SAFETY: the helper takes no pointer.
         Self(unsafe { helpers::bpf_redirect_peer(device, 0) } as i32)
     }
 
-    pub(crate) fn code(self) -> i32 {
+    pub fn code(self) -> i32 {
         self.0
     }
 }
@@ -52,26 +53,26 @@ impl Action {
 /// The arguments and results of a route lookup, as in `struct bpf_fib_lookup`.
 #[derive(Default)]
 #[repr(C, align(8))]
-pub(crate) struct Route {
-    pub(crate) family: u8,
-    pub(crate) protocol: u8,
-    pub(crate) ports: [Be16; 2],
-    pub(crate) packet_len: u16,
+pub struct Route {
+    pub family: u8,
+    pub protocol: u8,
+    pub ports: [Be16; 2],
+    pub packet_len: u16,
     /// The device that has received the packet, and afterwards the one that sends it.
-    pub(crate) device: u32,
-    pub(crate) service: u32,
+    pub device: u32,
+    pub service: u32,
     /// An IPv4 address is in the first word.
-    pub(crate) addresses: [Address; 2],
-    pub(crate) vlan: u32,
-    pub(crate) source_mac: Mac,
-    pub(crate) destination_mac: Mac,
+    pub addresses: [Address; 2],
+    pub vlan: u32,
+    pub source_mac: Mac,
+    pub destination_mac: Mac,
 }
 
 const _: () = assert!(size_of::<Route>() == size_of::<FibLookup>());
 
 /// A program's context.
 #[derive(Clone, Copy)]
-pub(crate) struct Packet(*mut __sk_buff);
+pub struct Packet(*mut __sk_buff);
 
 /// Defines accessors for fields of the context. They are volatile, because the verifier allows only
 /// accesses with a constant offset and the field's own size.
@@ -81,7 +82,7 @@ macro_rules! fields {
     };
     (@one $(#[$doc:meta])* $getter:ident = ($($place:tt)*)) => {
         $(#[$doc])*
-        pub(crate) fn $getter(self) -> u32 {
+        pub fn $getter(self) -> u32 {
             // SAFETY: the context is valid while the program runs.
             unsafe { (&raw const (*self.0).$($place)*).read_volatile() }
         }
@@ -89,7 +90,7 @@ macro_rules! fields {
     (@one $(#[$doc:meta])* $getter:ident, $setter:ident = ($($place:tt)*)) => {
         fields!(@one $(#[$doc])* $getter = ($($place)*));
 
-        pub(crate) fn $setter(self, value: u32) {
+        pub fn $setter(self, value: u32) {
             // SAFETY: the context is valid while the program runs.
             unsafe { (&raw mut (*self.0).$($place)*).write_volatile(value) }
         }
@@ -97,7 +98,7 @@ macro_rules! fields {
 }
 
 impl Packet {
-    pub(crate) fn new(context: &TcContext) -> Self {
+    pub fn new(context: &TcContext) -> Self {
         Self(context.as_ptr().cast())
     }
 
@@ -105,14 +106,17 @@ impl Packet {
         len = len;
         /// The index of the device that the program is attached to.
         device = ifindex;
+        /// The index of the device that has last received the packet, or 0 for a local one.
+        ingress_device = ingress_ifindex;
         /// The minor of the filter's classid, which is its network's slot.
         slot = tc_classid;
         /// The payload of each segment, or 0 if the packet is not segmented later.
         gso_size = gso_size;
         mark, set_mark = mark;
+        priority, set_priority = priority;
         /// 16 bits that the packet keeps while it passes the router or the VXLAN device.
         tc_index, set_tc_index = tc_index;
-        /// The [`Step`](crate::handoff::Step) of a frame on the handoff link.
+        /// How a frame on the handoff link continues.
         step, set_step = cb[0];
         /// The device of that step.
         step_device, set_step_device = cb[1];
@@ -123,51 +127,50 @@ impl Packet {
         data_end = data_end;
     }
 
-    pub(crate) fn is_gso(self) -> bool {
+    pub fn is_gso(self) -> bool {
         self.gso_size() != 0
     }
 
     /// Whether the destination MAC was that of the device which has received the packet.
-    pub(crate) fn is_for_host(self) -> bool {
+    pub fn is_for_host(self) -> bool {
         self.packet_type() == PACKET_HOST
     }
 
-    pub(crate) fn set_for_host(self) {
+    pub fn set_for_host(self) {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_skb_change_type(self.0, PACKET_HOST) };
     }
 
-    pub(crate) fn has_family(self, family: Family) -> bool {
+    pub fn has_family(self, family: Family) -> bool {
         self.ether_type() == family.ether_type().0.into()
     }
 
-    pub(crate) fn has_socket(self) -> bool {
+    pub fn has_socket(self) -> bool {
         // SAFETY: the context is valid while the program runs.
         unsafe { (&raw const (*self.0).__bindgen_anon_2).cast::<u64>().read_volatile() != 0 }
     }
 
     /// Removes what the host has set, and a redirect would keep.
-    pub(crate) fn clear_metadata(self) {
+    pub fn clear_metadata(self) {
         self.set_mark(0);
         self.set_tc_index(0);
-        // SAFETY: the context is valid while the program runs.
-        unsafe { (&raw mut (*self.0).priority).write_volatile(0) }
+        self.set_priority(0);
     }
 
     /// The hash of the packet's flow, which is computed if it has none.
-    pub(crate) fn flow_hash(self) -> u32 {
+    pub fn flow_hash(self) -> u32 {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_get_hash_recalc(self.0) }
     }
 
-    pub(crate) fn set_flow_hash(self, hash: u32) {
+    pub fn set_flow_hash(self, hash: u32) {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_set_hash(self.0, hash) };
     }
 
     /// Reads the frame from `offset` to the end of the packet into the empty `frame`, and parses it.
     /// A frame with a VLAN tag is refused.
-    pub(crate) fn parse(self, offset: u32, frame: &mut Frame) -> bool {
+    pub fn parse(self, offset: u32, frame: &mut Frame) -> bool {
         let len = self.len().wrapping_sub(offset);
         if self.vlan_present() != 0 || !(Frame::MIN_HEADERS..=Frame::MAX_LEN).contains(&len) {
             return false;
@@ -214,7 +217,7 @@ impl Packet {
     }
 
     #[must_use]
-    pub(crate) fn load(self, offset: u32, bytes: &mut [u8]) -> bool {
+    pub fn load(self, offset: u32, bytes: &mut [u8]) -> bool {
         let len = bytes.len() as u32;
         // SAFETY: the helper writes `len` bytes.
         unsafe {
@@ -223,14 +226,14 @@ impl Packet {
     }
 
     #[must_use]
-    pub(crate) fn store(self, offset: u32, bytes: &[u8]) -> bool {
+    pub fn store(self, offset: u32, bytes: &[u8]) -> bool {
         self.store_with_flags(offset, bytes, 0)
     }
 
     /// As [`Self::store`], for a change that no checksum in the packet offsets. A NIC's sum of the
     /// packet follows it.
     #[must_use]
-    pub(crate) fn store_and_sum(self, offset: u32, bytes: &[u8]) -> bool {
+    pub fn store_and_sum(self, offset: u32, bytes: &[u8]) -> bool {
         self.store_with_flags(offset, bytes, BPF_F_RECOMPUTE_CSUM as u64)
     }
 
@@ -244,7 +247,7 @@ impl Packet {
 
     /// Calls `bpf_l4_csum_replace`.
     #[must_use]
-    pub(crate) fn update_checksum(self, offset: u32, from: u32, to: u32, flags: u32) -> bool {
+    pub fn update_checksum(self, offset: u32, from: u32, to: u32, flags: u32) -> bool {
         // SAFETY: the context is valid while the program runs.
         unsafe {
             helpers::bpf_l4_csum_replace(self.0, offset, from.into(), to.into(), flags.into()) == 0
@@ -252,7 +255,7 @@ impl Packet {
     }
 
     /// The change of a checksum when `to` replaces `from`.
-    pub(crate) fn checksum_difference(from: &Address, to: &Address) -> u32 {
+    pub fn checksum_difference(from: &Address, to: &Address) -> u32 {
         let len = size_of::<Address>() as u32;
         let [from, to] = [from, to].map(|address| address.0.as_ptr().cast_mut());
         // SAFETY: the helper only reads `len` bytes of each.
@@ -260,26 +263,26 @@ impl Packet {
     }
 
     /// Stops trusting the outermost checksum that the NIC has verified.
-    pub(crate) fn drop_checksum_level(self) {
+    pub fn drop_checksum_level(self) {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_csum_level(self.0, BPF_CSUM_LEVEL_DEC as u64) };
     }
 
     /// Inserts or removes bytes after the Ethernet header. After a failure, nothing has changed.
     #[must_use]
-    pub(crate) fn adjust_room(self, bytes: i32, flags: u64) -> bool {
+    pub fn adjust_room(self, bytes: i32, flags: u64) -> bool {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_skb_adjust_room(self.0, bytes, BPF_ADJ_ROOM_MAC, flags) == 0 }
     }
 
     /// Whether a device exists, and has an MTU of at least `len`.
-    pub(crate) fn fits_device(self, device: u32, mut len: u32) -> bool {
+    pub fn fits_device(self, device: u32, mut len: u32) -> bool {
         // SAFETY: the helper reads and writes `len`.
         unsafe { helpers::bpf_check_mtu(self.0.cast(), device, &raw mut len, 0, 0) == 0 }
     }
 
     /// Looks up the route and the neighbour of a forwarded packet.
-    pub(crate) fn find_route(self, route: &mut Route) -> bool {
+    pub fn find_route(self, route: &mut Route) -> bool {
         let len = size_of::<Route>() as i32;
         // SAFETY: `Route` has the layout that the helper expects.
         let result =
@@ -288,14 +291,28 @@ impl Packet {
     }
 
     /// Sends a copy of the packet through a device.
-    pub(crate) fn send_copy(self, device: u32) {
+    pub fn send_copy(self, device: u32) {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_clone_redirect(self.0, device, 0) };
     }
 
     /// Queues a copy of the packet as if a device had received it.
-    pub(crate) fn receive_copy(self, device: u32) {
+    pub fn receive_copy(self, device: u32) {
         // SAFETY: the context is valid while the program runs.
         unsafe { helpers::bpf_clone_redirect(self.0, device, BPF_F_INGRESS as u64) };
+    }
+}
+
+impl Source for Packet {
+    fn frame_len(&self) -> u32 {
+        self.len()
+    }
+
+    fn is_gso(&self) -> bool {
+        Self::is_gso(*self)
+    }
+
+    fn load(&self, offset: u32, bytes: &mut [u8]) -> bool {
+        Self::load(*self, offset, bytes)
     }
 }

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use crate::frame::Frame;
+use crate::stage::packets::octets;
+pub(super) use crate::stage::packets::{checksum, transport_checksum};
 use crate::tables::Endpoint;
 use crate::wire::{ACK, Address, TCP, UDP};
 
@@ -123,31 +125,6 @@ pub(super) fn fill_ipv4_checksum(frame: &mut [u8]) {
     header[10..12].fill(0);
     let sum = checksum(header);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
-}
-
-/// 0 if the segment has a valid checksum.
-pub(super) fn transport_checksum(ends: [IpAddr; 2], protocol: u8, segment: &[u8]) -> u16 {
-    let mut summed = ends.map(octets).concat();
-    summed.extend([0, protocol]);
-    summed.extend((segment.len() as u16).to_be_bytes());
-    summed.extend(segment);
-    checksum(&summed)
-}
-
-pub(super) fn checksum(bytes: &[u8]) -> u16 {
-    let words =
-        bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
-    !words.fold(0, |sum: u16, word| {
-        let (sum, has_carry) = sum.overflowing_add(word);
-        sum + u16::from(has_carry)
-    })
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
 }
 
 pub(super) fn address(text: &str) -> Address {

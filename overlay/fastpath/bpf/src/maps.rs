@@ -1,11 +1,6 @@
 //! The maps. The agent finds them by name.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-use core::ops::{Deref, DerefMut};
-use core::ptr::NonNull;
-
 use aya_ebpf::bindings::{BPF_ANY, BPF_F_NO_PREALLOC, BPF_NOEXIST};
-use aya_ebpf::helpers::bpf_jiffies64;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray};
 use fastpath_core::flow::{Candidate, Flow, FlowKey, MAX_PROVISIONAL, Pick, RequestKey};
@@ -13,33 +8,7 @@ use fastpath_core::tables::{
     BackendBytes, BackendKey, Endpoint, EndpointKey, Flag, KernelFeatures, MAX_RULES, Network, Rule,
 };
 use fastpath_core::wire::{Address, End, Mac};
-
-/// A value in a map. As in any eBPF program, other CPUs can read and write it meanwhile, which Rust's
-/// references do not allow for. No decision may therefore depend on two fields changing together. A
-/// deleted value can be reused at once, so no mutable borrow may last across a deletion.
-pub(crate) struct Value<T>(NonNull<T>);
-
-impl<T> Value<T> {
-    fn new(found: Option<*mut T>) -> Option<Self> {
-        found.and_then(NonNull::new).map(Self)
-    }
-}
-
-impl<T> Deref for Value<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        // SAFETY: the memory stays valid while the program runs, and any bytes are a valid value.
-        unsafe { self.0.as_ref() }
-    }
-}
-
-impl<T> DerefMut for Value<T> {
-    fn deref_mut(&mut self) -> &mut T {
-        // SAFETY: as above.
-        unsafe { self.0.as_mut() }
-    }
-}
+use kernel::{Value, add_atomically, jiffies, uptime_ns};
 
 #[map(name = "kernel_features")]
 static KERNEL_FEATURES: Array<KernelFeatures> = Array::with_max_entries(1, 0);
@@ -62,7 +31,7 @@ static ENDPOINTS: HashMap<EndpointKey, Endpoint> =
     HashMap::with_max_entries(262_144, BPF_F_NO_PREALLOC);
 
 pub(crate) fn endpoint(vni: u32, mac: Mac) -> Option<Value<Endpoint>> {
-    Value::new(ENDPOINTS.get_ptr_mut(&EndpointKey::new(vni, mac)))
+    Value::find(&ENDPOINTS, &EndpointKey::new(vni, mac))
 }
 
 #[map(name = "rules")]
@@ -78,8 +47,7 @@ static USED_PEERS: HashMap<Address, u8> = HashMap::with_max_entries(16_384, BPF_
 
 /// An endpoint's host is looked up once in 16 jiffies. An update takes a lock, so it is rarer still.
 pub(crate) fn record_use(remote: &mut Endpoint) {
-    // SAFETY: the helper has no arguments.
-    let now = (unsafe { bpf_jiffies64() } / 16) as u32;
+    let now = (jiffies() / 16) as u32;
     if remote.used_at == now {
         return;
     }
@@ -93,7 +61,7 @@ pub(crate) fn record_use(remote: &mut Endpoint) {
 static FLOWS: LruHashMap<FlowKey, Flow> = LruHashMap::with_max_entries(65_536, 0);
 
 pub(crate) fn flow(key: &FlowKey) -> Option<Value<Flow>> {
-    Value::new(FLOWS.get_ptr_mut(key))
+    Value::find(&FLOWS, key)
 }
 
 pub(crate) fn cache_flow(candidate: &Candidate) -> bool {
@@ -109,7 +77,7 @@ pub(crate) fn forget_flow(key: &FlowKey) {
 static PROPOSALS: PerCpuArray<Candidate> = PerCpuArray::with_max_entries(1, 0);
 
 pub(crate) fn proposal() -> Option<Value<Candidate>> {
-    Value::new(PROPOSALS.get_ptr_mut(0))
+    Value::find(&PROPOSALS, 0)
 }
 
 /// While this map is full, further handshakes take the router.
@@ -129,14 +97,14 @@ pub(crate) fn remove_provisional(key: &FlowKey) {
 static LEASE: Array<u64> = Array::with_max_entries(1, 0);
 
 pub(crate) fn has_lease() -> bool {
-    LEASE.get(0).is_some_and(|expiry_ns| super::uptime_ns() < *expiry_ns)
+    LEASE.get(0).is_some_and(|expiry_ns| uptime_ns() < *expiry_ns)
 }
 
 #[map(name = "picks")]
 static PICKS: LruHashMap<RequestKey, Pick> = LruHashMap::with_max_entries(65_536, 0);
 
 pub(crate) fn pick(request: &RequestKey) -> Option<Value<Pick>> {
-    Value::new(PICKS.get_ptr_mut(request))
+    Value::find(&PICKS, request)
 }
 
 pub(crate) fn set_pick(request: &RequestKey, pick: &Pick) {
@@ -150,16 +118,12 @@ static BACKEND_BYTES: LruHashMap<BackendKey, BackendBytes> =
 
 /// Counts a packet that has the backend's address at this `end`.
 pub(crate) fn count_bytes(backend: &BackendKey, end: End, bytes: u32) {
-    let counters = BACKEND_BYTES.get_ptr_mut(backend).or_else(|| {
+    let counters = Value::find(&BACKEND_BYTES, backend).or_else(|| {
         let _ = BACKEND_BYTES.insert(backend, &[0; 2], BPF_NOEXIST.into());
-        BACKEND_BYTES.get_ptr_mut(backend)
+        Value::find(&BACKEND_BYTES, backend)
     });
-    if let Some(counters) = counters {
-        // SAFETY: the counter is aligned, and lives as long as the program runs.
-        unsafe {
-            let counter = &raw mut (*counters)[end as usize];
-            atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(counter, bytes.into());
-        }
+    if let Some(mut counters) = counters {
+        add_atomically(&mut counters[end as usize], bytes.into());
     }
 }
 
@@ -170,7 +134,7 @@ const ID_COUNTER_COUNT: u32 = 1024;
 static ID_COUNTERS: Array<[u32; 16]> = Array::with_max_entries(ID_COUNTER_COUNT, 0);
 
 pub(crate) fn id_counter(flow_hash: u32) -> Option<Value<[u32; 16]>> {
-    Value::new(ID_COUNTERS.get_ptr_mut(flow_hash % ID_COUNTER_COUNT))
+    Value::find(&ID_COUNTERS, flow_hash % ID_COUNTER_COUNT)
 }
 
 /// What a CPU has left to the VXLAN device. See [`crate::order`].
@@ -189,5 +153,5 @@ const QUEUE_COUNT: u32 = 256;
 static QUEUES: PerCpuArray<Queue> = PerCpuArray::with_max_entries(QUEUE_COUNT, 0);
 
 pub(crate) fn queue(port_hash: u32) -> Option<Value<Queue>> {
-    Value::new(QUEUES.get_ptr_mut(port_hash % QUEUE_COUNT))
+    Value::find(&QUEUES, port_hash % QUEUE_COUNT)
 }

@@ -1,0 +1,159 @@
+//! Loads the stage's eBPF object, with new maps or with those of an earlier agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::PathBuf;
+
+use aya::maps::{Array, HashMap, MapData};
+use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
+use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
+use fastpath_core::flow::FlowKey;
+use fastpath_core::stage::maps::{
+    Expiry, Flow, Member, MemberKey, Network, OwnerKey, Router, Totals,
+};
+use fastpath_core::tables::{EndpointKey, Rule};
+use fastpath_core::wire::Ethernet;
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+use zerocopy::IntoBytes as _;
+
+use super::entries::Entries;
+use super::mirror::{Mirror, failure};
+use crate::error::{Error, Failures};
+use crate::loader::{Loaded, load_program, maps_of, missing, take_map};
+
+/// The maps in `bpf/src/stage/maps.rs`.
+const MAPS: [&str; 8] =
+    ["networks", "members", "routers", "rules", "established", "transient", "usage", "totals"];
+
+/// The most flows on one host.
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    /// Open TCP connections.
+    pub established: u32,
+    /// All other flows. Their memory is allocated at once.
+    pub transient: u32,
+}
+
+pub(super) struct Object {
+    ebpf: Ebpf,
+    pub(super) check_port: Loaded,
+    pub(super) check_tunnel: Loaded,
+    pub(super) check_router: Loaded,
+    networks: Array<MapData, Network>,
+    pub(super) members: Mirror<MemberKey, Member>,
+    routers: Mirror<EndpointKey, Router>,
+    rules: Mirror<Rule, u8>,
+    pub(super) capacity: Capacity,
+    pub(super) established: HashMap<MapData, FlowKey, Flow>,
+    pub(super) transient: HashMap<MapData, FlowKey, Flow>,
+    pub(super) usage: HashMap<MapData, OwnerKey, i64>,
+    totals: Array<MapData, Totals>,
+}
+
+impl Object {
+    /// Adopts the maps of the `earlier` programs.
+    pub(super) fn load(capacity: Capacity, earlier: &BTreeSet<u32>) -> Result<Self, Error> {
+        let adopted = maps_of(earlier)?;
+        let size = |name: &str, new: u32| adopted.get(name).map_or(new, |map| map.max_entries());
+        let capacity = Capacity {
+            established: size("established", capacity.established),
+            transient: size("transient", capacity.transient),
+        };
+        let ids = MAPS.into_iter().filter_map(|name| Some((name, adopted.get(name)?.id())));
+        let mut ebpf = create_maps(capacity, &ids.collect())?;
+        let mut load = |name| load_program(&mut ebpf, name, name);
+        let check_port = load("check_port")?;
+        let check_tunnel = load("check_tunnel")?;
+        let check_router = load("check_router")?;
+        load("expire")?;
+        let mut totals: Array<_, Totals> = take_map(&mut ebpf, "totals")?;
+        if !adopted.contains_key("totals") {
+            let empty = Totals { capacity: capacity.established.into(), ..Totals::default() };
+            totals.set(0, &empty, 0).map_err(|e| failure("write", "totals", &e))?;
+        }
+        Ok(Self {
+            check_port,
+            check_tunnel,
+            check_router,
+            networks: take_map(&mut ebpf, "networks")?,
+            members: Mirror::take(&mut ebpf, "members", |key: &MemberKey| key.vni)?,
+            routers: Mirror::take(&mut ebpf, "routers", |key: &EndpointKey| key.vni)?,
+            rules: Mirror::take(&mut ebpf, "rules", |rule: &Rule| rule.vni)?,
+            capacity,
+            established: take_map(&mut ebpf, "established")?,
+            transient: take_map(&mut ebpf, "transient")?,
+            usage: take_map(&mut ebpf, "usage")?,
+            totals,
+            ebpf,
+        })
+    }
+
+    /// The slots in use, by VNI.
+    pub(super) fn slots(&self) -> Result<BTreeMap<u32, u16>, Error> {
+        let mut slots = BTreeMap::new();
+        for (slot, network) in (0..).zip(self.networks.iter()) {
+            let network = network.map_err(|e| failure("read", "networks", &e))?;
+            if network.vni != 0 {
+                slots.insert(network.vni, slot);
+            }
+        }
+        Ok(slots)
+    }
+
+    pub(super) fn set_network(&mut self, slot: u16, network: Network) -> Result<(), Error> {
+        self.networks.set(slot.into(), &network, 0).map_err(|e| failure("write", "networks", &e))
+    }
+
+    /// Replaces a network's entries. An endpoint's new group has its rules before the endpoint joins
+    /// it, so a connection that both the old and the new policies allow is never refused.
+    pub(super) fn write(&mut self, vni: u32, entries: &Entries) -> Result<(), Error> {
+        let mut failures = Failures::default();
+        failures.check(self.rules.write(vni, &entries.rules));
+        failures.check(self.members.prune(vni, &entries.members));
+        failures.check(self.members.write(vni, &entries.members));
+        failures.check(self.rules.prune(vni, &entries.rules));
+        failures.check(self.routers.prune(vni, &entries.routers));
+        failures.check(self.routers.write(vni, &entries.routers));
+        failures.into_result()
+    }
+
+    pub(super) fn totals(&self) -> Result<Totals, Error> {
+        self.totals.get(&0, 0).map_err(|e| failure("read", "totals", &e))
+    }
+
+    /// Runs the program `expire`, and returns whether the flow has expired.
+    pub(super) fn expire(&self, expiry: &Expiry) -> Result<bool, Error> {
+        let failed = |e| Error::new("cannot run the eBPF program expire", &e);
+        let program = self.ebpf.program("expire").ok_or_else(|| missing("expire"))?;
+        let program: &SchedClassifier = program.try_into().map_err(failed)?;
+        let frame = [Ethernet::default().as_bytes(), expiry.as_bytes()].concat();
+        let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::default() };
+        Ok(program.test_run(options).map_err(failed)?.return_value == 1)
+    }
+}
+
+/// Creates the maps, except for the `adopted` ones, which are given by ID.
+fn create_maps(capacity: Capacity, adopted: &BTreeMap<&str, u32>) -> Result<Ebpf, Error> {
+    let mut loader = EbpfLoader::new();
+    loader.map_max_entries("established", capacity.established);
+    loader.map_max_entries("transient", capacity.transient);
+    // The loader reuses only a pinned map, and checks its layout.
+    let pins =
+        private_bpf_file_system().map_err(|e| Error::new("cannot create a BPF file system", &e))?;
+    for (name, id) in adopted {
+        let what = format!("cannot adopt the eBPF map of {name}");
+        let path = format!("/proc/self/fd/{}/{name}", pins.as_raw_fd());
+        let map = MapData::from_id(*id).map_err(|e| Error::new(&what, &e))?;
+        map.pin(&path).map_err(|e| Error::new(&what, &e))?;
+        loader.map_pin_path(name, PathBuf::from(path));
+    }
+    let loaded = loader.load(include_bytes_aligned!("../../bpf/stage.o"));
+    loaded.map_err(|e| Error::new("cannot create the eBPF maps of the flow table", &e))
+}
+
+/// A file system that is mounted nowhere. It disappears with the descriptor, even after a crash.
+fn private_bpf_file_system() -> rustix::io::Result<OwnedFd> {
+    let context = fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())
+}
