@@ -377,6 +377,16 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                     "icmpv6 type { nd-router-advert, nd-redirect, mld-listener-query } counter name router_role drop",
                 ]),
             ),
+            // ARP and neighbour discovery are answered locally, and another host could use them to
+            // redirect a sandbox's traffic. Recent bridges forward unicast probes, so the drops are
+            // not counted. The probing sandbox then resolves the address again, and loses no packet.
+            (
+                "ip6_remote",
+                Chain::jumped_to([
+                    "jump ip6_roles",
+                    "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } drop",
+                ]),
+            ),
             // A match on a truncated header fails, so fragments could evade these rules. The first
             // fragment must contain all headers (RFC 7112), and neighbour discovery must not be
             // fragmented (RFC 6980).
@@ -442,7 +452,7 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                     "type filter hook prerouting priority -300",
                     [
                         &format!(
-                            r#"iifname "{tunnel}" ether type vmap {{ arp : accept, ip : goto ip4_roles, ip6 : goto ip6_roles }}"#
+                            r#"iifname "{tunnel}" ether type vmap {{ arp : drop, ip : goto ip4_roles, ip6 : goto ip6_remote }}"#
                         ),
                         // A VLAN tag would hide a packet from all other rules, and Linux ignores a
                         // tag with ID 0.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use crate::common::{APP, Lab, OTHER, TIMEOUT, eventually, lab, pings, reaches, sh, try_sh};
+use crate::common::{APP, Host, Lab, OTHER, TIMEOUT, eventually, lab, pings, reaches, sh, try_sh};
 use overlay::kernel::netns::Netns;
 use overlay::{NetnsKey, RemoteEndpoint};
 
@@ -63,6 +63,63 @@ async fn sandbox_cannot_spoof_addresses() {
     assert!(a.drops(app, "source_mac").await > 0);
 }
 
+/// Sends frames in hexadecimal past the host's own rules.
+fn send_into_tunnel(host: &Host, frames: &str) {
+    let script = "import socket, sys
+s = socket.socket(17, 3)
+s.bind((\"vx0\", 0))
+for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
+    sh(&host.netns(&NetnsKey::Network(APP)), &format!("python3 -c '{script}' {frames}"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn another_host_cannot_claim_a_neighbours_address() {
+    let lab = three().await;
+    let [a, b] = &lab.hosts;
+    let c = a.sandbox("c");
+    assert!(reaches(&c, "10.128.1.6") && reaches(&c, "fd00:0:0:1::6"));
+    // Linux ignores an update within a second of the last one.
+    sh(&c, "sysctl -qw net.ipv4.neigh.eth0.locktime=0");
+    // Each tells `c` that an address of `d` has the MAC of `e`.
+    let (own, forged) = ("024200000105", "024200000109");
+    let arp = format!("08060001080006040002{forged}0a800106{own}0a800105");
+    let [from, to] = [6, 5].map(|n| format!("fd00000000000001000000000000000{n}"));
+    let advert = format!("86dd6000000000203aff{from}{to}88005b4220000000{from}0201{forged}");
+    let solicit = format!("86dd6000000000203aff{from}{to}87007d4300000000{to}0101{forged}");
+    for claim in [arp, advert, solicit] {
+        send_into_tunnel(b, &format!("{own}{forged}{claim}"));
+        assert!(reaches(&b.sandbox("e"), "10.128.1.5"), "a later frame");
+        let entries = sh(&c, "ip neigh show 10.128.1.6; ip -6 neigh show fd00:0:0:1::6");
+        assert_eq!(entries.matches("02:42:00:00:01:06").count(), 2, "{claim}: {entries}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn unanswered_neighbour_probes_lose_no_packet() {
+    let lab = three().await;
+    let [a, b] = &lab.hosts;
+    let server = b.sandbox("e").run(|| UdpSocket::bind("[::]:9")).flatten().expect("bound");
+    server.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let c = a.sandbox("c");
+    let client = c.run(|| UdpSocket::bind("[::]:0")).flatten().expect("bound");
+    for (family, address) in [("ipv4", "10.128.1.9"), ("ipv6", "fd00:0:0:1::9")] {
+        let timers = ["delay_first_probe_time=0", "ucast_solicit=1", "retrans_time_ms=500"];
+        sh(
+            &c,
+            &timers.map(|timer| format!("sysctl -qw net.{family}.neigh.eth0.{timer};")).concat(),
+        );
+        sh(&c, &format!("ip neigh replace {address} dev eth0 lladdr 02:42:00:00:01:09 nud stale"));
+        eventually("the address is resolved again", || {
+            client.send_to(b"x", (address, 9)).expect("sent");
+            server.recv(&mut [0]).expect("each datagram arrives");
+            sh(&c, &format!("ip neigh show {address}")).contains("REACHABLE")
+        })
+        .await;
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs root"]
 async fn tagged_frames_from_another_host_are_dropped() {
@@ -76,17 +133,11 @@ async fn tagged_frames_from_another_host_are_dropped() {
     let datagram = "08004500001d00010000401163c20a8001090a80010503e7000900090000";
     let tags = ["81000000", "88a80000", "8100000081000000"];
     let tagged = tags.map(|tag| format!("{macs}{tag}{datagram}01")).join(" ");
-    // Writing to the tunnel skips the sending host's rules.
-    let script = "import socket, sys
-s = socket.socket(17, 3)
-s.bind((\"vx0\", 0))
-for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
-    let network = NetnsKey::Network(APP);
-    sh(&b.netns(&network), &format!("python3 -c '{script}' {tagged} {macs}{datagram}00"));
+    send_into_tunnel(b, &format!("{tagged} {macs}{datagram}00"));
     let mut is_tagged = [0];
     server.recv(&mut is_tagged).expect("the untagged frame arrives");
     assert_eq!(is_tagged, [0]);
-    assert_eq!(a.drops(network, "ethertype").await, tags.len() as u64);
+    assert_eq!(a.drops(NetnsKey::Network(APP), "ethertype").await, tags.len() as u64);
 }
 
 /// With hundreds of ports, flooding router solicitations and MLD reports would be the largest cost
