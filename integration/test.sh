@@ -128,12 +128,18 @@ other_checks() {
 
 bpf_object() { stage "eBPF object" overlay/fastpath/bpf/build.sh --check; }
 
+stage_in_guest() {
+    stage "flow stage in the guest" env "CARGO_TARGET_${host}_RUNNER=$PWD/integration/guest.sh" \
+        cargo test --locked --workspace --test flow_table -- --include-ignored each_listed_difference
+}
+
 run_suite() {
     local filterset code=0
     filterset=$(suite_filterset "$1")
     run_tests --no-tests=warn || code=$?
     if [ "$1" = release ]; then other_checks; fi
     if [ "$1" = dataplane ]; then bpf_object; fi
+    if [ "$1" = guests ]; then stage_in_guest; fi
     return "$code"
 }
 
@@ -183,5 +189,6 @@ else
     stage "tests" run_tests
     other_checks
     bpf_object
+    stage_in_guest
 fi
 echo "== all stages of test.sh: $SECONDS s"

@@ -46,7 +46,7 @@ case "$*" in
 '')
     compile
     for object in "${objects[@]}"; do install -m 644 "$built/$object" "$object.o"; done
-    find src ../core/src -name '*.rs' ! -path '*/tests*' | LC_ALL=C sort |
+    find src ../core/src -name '*.rs' ! -path '*/tests*' ! -path '*/fuzz*' | LC_ALL=C sort |
         xargs sha256sum "${objects[@]/%/.o}" build.sh Cargo.toml Cargo.lock ../core/Cargo.toml >fastpath.sha256
     ;;
 --check)

@@ -18,7 +18,7 @@ use crate::object::Program;
 
 /// The priority of a filter. Filters run in ascending order, and `tc` assigns priorities from 49152
 /// downwards, so other filters see a packet first.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Layer {
     Stage = 64999,
     FastPath = 65000,
@@ -33,8 +33,9 @@ const INGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_INGRESS
 const EGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_EGRESS };
 
 /// One of overlayd's filters, attached by this agent or an earlier one.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Filter {
+    layer: Layer,
     /// The program's name.
     pub(crate) name: String,
     pub(crate) program_id: u32,
@@ -69,7 +70,7 @@ pub(crate) fn find(netlink: &mut Netlink, link: &Link, layer: Layer) -> Result<O
         if attributes.iter().any(|attribute| matches!(attribute, TcAttribute::Chain(1..))) {
             continue;
         }
-        match parse_ours(&attributes).filter(|_| header.handle == HANDLE) {
+        match parse_ours(&attributes, layer).filter(|_| header.handle == HANDLE) {
             Some(filter) => return Ok(Occupant::Ours(filter)),
             None => occupant = Occupant::Foreign,
         }
@@ -77,12 +78,12 @@ pub(crate) fn find(netlink: &mut Netlink, link: &Link, layer: Layer) -> Result<O
     Ok(occupant)
 }
 
-fn parse_ours(attributes: &[TcAttribute]) -> Option<Filter> {
+fn parse_ours(attributes: &[TcAttribute], layer: Layer) -> Option<Filter> {
     let options = attributes.iter().find_map(|attribute| match attribute {
         TcAttribute::Options(options) => Some(options),
         _ => None,
     })?;
-    let mut filter = Filter::default();
+    let mut filter = Filter { layer, name: String::new(), program_id: 0, slot: 0 };
     for option in options {
         match option {
             TcOption::Bpf(Bpf::ProgName(name)) => {
@@ -163,13 +164,13 @@ fn write(
     written.map(drop).map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
 }
 
-/// Detaches the fast path's filter that [`find`] reported as ours.
+/// Detaches the filter that [`find`] reported as ours.
 ///
 /// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs
 /// until they are deleted, because a link drops packets while its qdiscs change.
 pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
     let mut detach = || -> Result<(), NetlinkError> {
-        let message = filter(&netlink.namespace, link, Layer::FastPath);
+        let message = filter(&netlink.namespace, link, ours.layer);
         netlink.socket.request(Message::DelTrafficFilter(message), 0)?;
         if ours.name != Program::FromUnderlay.name()
             || !list(netlink, link, INGRESS)?.is_empty()

@@ -62,9 +62,11 @@ impl FlowTable {
         Ok(Self { mounts, object, networks })
     }
 
-    /// Makes the maps and the filters match the intent. Call it after a reconcile pass.
+    /// Makes the maps and the filters match the intent. A link that does not exist yet is not an
+    /// error, and later calls try again.
     ///
-    /// A link that does not exist yet is not an error. Later calls try again.
+    /// Call it before a reconcile pass, so that no new route or rule acts on old entries, and after
+    /// the pass. If that has recreated a link or a namespace, call [`Self::invalidate`] first.
     ///
     /// # Errors
     ///
@@ -104,7 +106,8 @@ impl FlowTable {
         let router = Mac::new(network.router_mac.0);
         self.object.set_network(slot, Network { vni, router, padding: 0 })?;
         let mut failures = Failures::default();
-        failures.check(self.object.write(vni, &Entries::new(vni, network, &ports)));
+        let written = self.object.write(vni, &Entries::new(vni, network, &ports));
+        failures.check(written.map_err(|e| Error::new(format!("network {}", network.name), &e)));
 
         state.attached = &state.attached & &links.iter().map(|link| link.index).collect();
         for link in &links {
@@ -138,14 +141,17 @@ impl FlowTable {
         })
     }
 
-    /// The filters are deleted with the network's namespace. Its flows expire.
+    /// The filters are deleted with the network's namespace, and keep their slot until then. Its
+    /// flows expire.
     fn remove_network(&mut self, vni: u32) -> Result<(), Error> {
-        if let Some(state) = self.networks.get_mut(&vni) {
-            state.synced = None;
-            self.object.write(vni, &Entries::default())?;
+        let Some(state) = self.networks.get_mut(&vni) else { return Ok(()) };
+        state.synced = None;
+        state.attached.clear();
+        self.object.write(vni, &Entries::default())?;
+        if Netlink::network(&self.mounts, vni)?.is_none() {
             self.object.set_network(state.slot, Network::default())?;
+            self.networks.remove(&vni);
         }
-        self.networks.remove(&vni);
         Ok(())
     }
 }

@@ -73,6 +73,9 @@ pub(crate) fn maps_of(program_ids: &BTreeSet<u32>) -> Result<BTreeMap<String, Ma
             maps.insert(String::from_utf8_lossy(map.name()).into_owned(), map);
         }
     }
+    if maps.is_empty() && !program_ids.is_empty() {
+        return Err(Error(format!("{what}: the kernel does not list it")));
+    }
     Ok(maps)
 }
 

@@ -16,5 +16,5 @@ macro_rules! pod {
 }
 
 pod!(Address, BackendKey, Endpoint, EndpointKey, Flow, FlowKey, KernelFeatures, Network, Rule);
-pod!(maps::Flow, maps::Member, maps::MemberKey, maps::Network);
+pod!(maps::Flow, maps::Holder, maps::AddressKey, maps::Network);
 pod!(maps::OwnerKey, maps::Router, maps::Totals);

@@ -12,10 +12,6 @@ mod check;
 pub mod fuzz;
 pub mod headers;
 pub mod maps;
-#[cfg(any(test, feature = "fuzzing"))]
-mod memory;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod packets;
 pub mod table;
 #[cfg(test)]
 mod tests;

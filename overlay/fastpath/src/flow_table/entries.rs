@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fastpath_core::stage::maps::{Member, MemberKey, PING_PORT, PING_PORT_V6, Router};
+use fastpath_core::stage::maps::{AddressKey, Holder, PING_PORT, PING_PORT_V6, Router};
 use fastpath_core::tables::{EndpointKey, Flag, Rule};
 use fastpath_core::wire::{ICMP, ICMPV6, Mac};
 use overlay::policies::AllowRule;
@@ -14,7 +14,7 @@ use crate::layout;
 /// One network's part of the maps that the agent writes.
 #[derive(Debug, Default)]
 pub(super) struct Entries {
-    pub(super) members: BTreeMap<MemberKey, Member>,
+    pub(super) holders: BTreeMap<AddressKey, Holder>,
     pub(super) routers: BTreeMap<EndpointKey, Router>,
     pub(super) rules: BTreeMap<Rule, u8>,
 }
@@ -31,7 +31,7 @@ impl Entries {
         let allowed = network.policies.iter().flat_map(|policies| &policies.allowed);
         let rules = allowed.flat_map(|rule| with_pings(vni, *rule)).map(|rule| (rule, 0));
         Self {
-            members: members(vni, network, ports),
+            holders: holders(vni, network, ports),
             routers: routers.collect(),
             rules: rules.collect(),
         }
@@ -39,31 +39,31 @@ impl Entries {
 }
 
 /// An address that two endpoints claim gets no entry, so it reaches no isolated endpoint.
-fn members(
+fn holders(
     vni: u32,
     network: &NetworkIntent,
     ports: &BTreeMap<MacAddr, u32>,
-) -> BTreeMap<MemberKey, Member> {
-    let mut claims = BTreeMap::<IpAddr, Option<Member>>::new();
+) -> BTreeMap<AddressKey, Holder> {
+    let mut claims = BTreeMap::<IpAddr, Option<Holder>>::new();
     let mut claim = |mac: MacAddr, port: u32, addresses: &mut dyn Iterator<Item = IpAddr>| {
         let group = network.policies.as_ref().and_then(|policies| policies.isolated.get(&mac));
         let group = group.copied().unwrap_or(0);
-        let member = Member { port, group, mac: Mac::new(mac.0), padding: 0 };
+        let holder = Holder { port, group, mac: Mac::new(mac.0), padding: 0 };
         let floating = network.floating.iter().filter(|(_, holder)| **holder == Some(mac));
         for address in addresses.chain(floating.map(|(address, _)| *address)) {
-            let holder = claims.entry(address).or_insert(Some(member));
-            holder.take_if(|holder| *holder != member);
+            let earlier = claims.entry(address).or_insert(Some(holder));
+            earlier.take_if(|earlier| *earlier != holder);
         }
     };
     for local in network.endpoints.values() {
-        let port = ports.get(&local.mac).copied().unwrap_or(Member::NO_PORT);
+        let port = ports.get(&local.mac).copied().unwrap_or(Holder::NO_PORT);
         claim(local.mac, port, &mut local.addresses.iter().map(|net| net.addr()));
     }
     for (mac, remote) in &network.remotes {
-        claim(*mac, Member::REMOTE, &mut remote.addresses.iter().copied());
+        claim(*mac, Holder::REMOTE, &mut remote.addresses.iter().copied());
     }
-    let key = |address: IpAddr| MemberKey { vni, address: address.into() };
-    claims.into_iter().filter_map(|(address, member)| Some((key(address), member?))).collect()
+    let key = |address: IpAddr| AddressKey { vni, address: address.into() };
+    claims.into_iter().filter_map(|(address, holder)| Some((key(address), holder?))).collect()
 }
 
 /// A client that may use a port may also ping the server.
@@ -101,21 +101,21 @@ mod tests {
         network.policies = Some(Policies { isolated, ..Policies::default() });
 
         let entries = Entries::new(VNI, &network, &[(mac(1), 21), (mac(3), 23)].into());
-        let members = entries.members.iter();
-        let members = members.map(|(key, member)| {
+        let holders = entries.holders.iter();
+        let holders = holders.map(|(key, holder)| {
             (
                 IpAddr::from(key.address).to_string(),
-                (member.mac.octets()[5], member.port, member.group),
+                (holder.mac.octets()[5], holder.port, holder.group),
             )
         });
         let expected = [
             ("10.0.0.1", (1, 21, 0)),
-            ("10.0.0.2", (2, Member::NO_PORT, 0)),
-            ("10.0.0.50", (11, Member::REMOTE, 5)),
-            ("10.0.1.1", (11, Member::REMOTE, 5)),
+            ("10.0.0.2", (2, Holder::NO_PORT, 0)),
+            ("10.0.0.50", (11, Holder::REMOTE, 5)),
+            ("10.0.1.1", (11, Holder::REMOTE, 5)),
         ];
-        let expected = expected.map(|(address, member)| (address.to_owned(), member));
-        assert_eq!(members.collect::<BTreeMap<_, _>>(), expected.into());
+        let expected = expected.map(|(address, holder)| (address.to_owned(), holder));
+        assert_eq!(holders.collect::<BTreeMap<_, _>>(), expected.into());
     }
 
     #[test]

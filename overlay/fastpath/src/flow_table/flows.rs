@@ -13,7 +13,7 @@ use super::FlowTable;
 use super::mirror::failure;
 use crate::error::Error;
 
-/// A flow that has not closed or timed out.
+/// An open TCP connection, or another flow that has not timed out. That includes a refused handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenFlow {
     /// Its network.
@@ -42,18 +42,23 @@ pub struct Usage {
 }
 
 impl FlowTable {
-    /// The open flows of all networks.
-    pub fn flows(&self) -> Vec<OpenFlow> {
+    /// The open flows of all networks. An [expired](Self::expire) connection is missing until both
+    /// ends have sent again.
+    ///
+    /// # Errors
+    ///
+    /// A map could not be read.
+    pub fn flows(&self) -> Result<Vec<OpenFlow>, Error> {
         let now = now();
-        let mut transient = walk(&self.object.transient, self.object.capacity.transient);
-        let established = walk(&self.object.established, self.object.capacity.established);
+        let mut transient = walk(&self.object.transient, self.object.capacity.transient)?;
+        let established = walk(&self.object.established, self.object.capacity.established)?;
         transient.retain(|key, flow| {
             let has_closed = flow.was_open.get() && !flow.is_open();
             !established.contains_key(key) && !has_closed && !flow.has_timed_out(key, now)
         });
         let established = established.iter().filter_map(|(key, flow)| describe(key, flow, true));
         let transient = transient.iter().filter_map(|(key, flow)| describe(key, flow, false));
-        established.chain(transient).collect()
+        Ok(established.chain(transient).collect())
     }
 
     /// The table's counters.
@@ -87,7 +92,7 @@ impl FlowTable {
         let min_ticks = tick(min_idle.as_nanos().try_into().unwrap_or(u64::MAX));
         let now = now();
         let mut expired = 0;
-        for (key, flow) in walk(&self.object.established, self.object.capacity.established) {
+        for (key, flow) in walk(&self.object.established, self.object.capacity.established)? {
             if owners.contains(&OwnerKey { vni: key.vni, owner: flow.owner })
                 && flow.idle_ticks(now) >= min_ticks
                 && self.object.expire(&Expiry { key, last_seen: flow.last_seen })?
@@ -101,8 +106,8 @@ impl FlowTable {
     /// Also deletes the counters of owners that are gone and have no flows.
     fn owners_to_relieve(&mut self) -> Result<BTreeSet<OwnerKey>, Error> {
         let totals = self.object.totals()?;
-        let members = self.object.members.entries();
-        let endpoints: BTreeSet<_> = members.map(|(key, member)| (key.vni, member.mac)).collect();
+        let holders = self.object.holders.entries();
+        let endpoints: BTreeSet<_> = holders.map(|(key, holder)| (key.vni, holder.mac)).collect();
         let usage: Result<Vec<_>, _> = self.object.usage.iter().collect();
         let mut owners = BTreeSet::new();
         for (key, flows) in usage.map_err(|e| failure("read", "usage", &e))? {
@@ -118,20 +123,23 @@ impl FlowTable {
 }
 
 /// The walk starts again whenever a program deletes the current key, so it needs a bound.
-fn walk(map: &HashMap<MapData, FlowKey, Flow>, capacity: u32) -> BTreeMap<FlowKey, Flow> {
-    map.iter().take(4 * capacity as usize).flatten().collect()
+fn walk(
+    map: &HashMap<MapData, FlowKey, Flow>,
+    capacity: u32,
+) -> Result<BTreeMap<FlowKey, Flow>, Error> {
+    let flows: Result<_, _> = map.iter().take(4 * capacity as usize).collect();
+    flows.map_err(|e| failure("read", "flows", &e))
 }
 
 /// `None` for the entry of a fragmented packet.
 fn describe(key: &FlowKey, flow: &Flow, is_established: bool) -> Option<OpenFlow> {
-    let client = flow.is_client.iter().position(|flag| flag.get());
-    let first = client.unwrap_or(0);
+    let client = usize::from(flow.is_client[1].get());
     let end = |side: usize| SocketAddr::new(key.addresses[side].into(), key.ports[side].get());
     Some(OpenFlow {
         vni: key.vni,
         protocol: key.protocol.try_into().ok()?,
-        ends: [first, 1 - first].map(end),
-        is_direction_known: client.is_some(),
+        ends: [client, 1 - client].map(end),
+        is_direction_known: !flow.is_picked_up.get(),
         is_established,
     })
 }

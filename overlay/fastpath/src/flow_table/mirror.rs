@@ -35,6 +35,10 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
         self.copy.values().flatten()
     }
 
+    pub(super) fn get(&self, vni: u32, key: &K) -> Option<&V> {
+        self.copy.get(&vni)?.get(key)
+    }
+
     /// Adds and replaces entries. A full map does not stop the replacements.
     pub(super) fn write(&mut self, vni: u32, desired: &BTreeMap<K, V>) -> Result<(), Error> {
         let copy = self.copy.entry(vni).or_default();
@@ -75,7 +79,9 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
 /// The error of an operation on a map.
 pub(super) fn failure(action: &str, name: &str, error: &MapError) -> Error {
     if errno(error) == Some(libc::E2BIG) {
-        return Error(format!("the eBPF map of {name} is full; this host's networks need fewer"));
+        return Error(format!(
+            "the eBPF map of {name} is full; remove endpoints, or narrow the policies' ports"
+        ));
     }
     Error::new(format!("cannot {action} the eBPF map of {name}"), error)
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
-use aya::maps::{Array, HashMap, MapData};
+use aya::maps::{Array, HashMap, MapData, MapInfo};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
 use fastpath_core::flow::FlowKey;
 use fastpath_core::stage::maps::{
-    Expiry, Flow, Member, MemberKey, Network, OwnerKey, Router, Totals,
+    AddressKey, Expiry, Flow, Holder, Network, OwnerKey, Router, Totals,
 };
 use fastpath_core::tables::{EndpointKey, Rule};
 use fastpath_core::wire::Ethernet;
@@ -23,7 +23,7 @@ use crate::loader::{Loaded, load_program, maps_of, missing, take_map};
 
 /// The maps in `bpf/src/stage/maps.rs`.
 const MAPS: [&str; 8] =
-    ["networks", "members", "routers", "rules", "established", "transient", "usage", "totals"];
+    ["networks", "holders", "routers", "rules", "established", "transient", "usage", "totals"];
 
 /// The most flows on one host.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ pub(super) struct Object {
     pub(super) check_tunnel: Loaded,
     pub(super) check_router: Loaded,
     networks: Array<MapData, Network>,
-    pub(super) members: Mirror<MemberKey, Member>,
+    pub(super) holders: Mirror<AddressKey, Holder>,
     routers: Mirror<EndpointKey, Router>,
     rules: Mirror<Rule, u8>,
     pub(super) capacity: Capacity,
@@ -59,8 +59,7 @@ impl Object {
             established: size("established", capacity.established),
             transient: size("transient", capacity.transient),
         };
-        let ids = MAPS.into_iter().filter_map(|name| Some((name, adopted.get(name)?.id())));
-        let mut ebpf = create_maps(capacity, &ids.collect())?;
+        let mut ebpf = create_maps(capacity, &adopted)?;
         let mut load = |name| load_program(&mut ebpf, name, name);
         let check_port = load("check_port")?;
         let check_tunnel = load("check_tunnel")?;
@@ -76,7 +75,7 @@ impl Object {
             check_tunnel,
             check_router,
             networks: take_map(&mut ebpf, "networks")?,
-            members: Mirror::take(&mut ebpf, "members", |key: &MemberKey| key.vni)?,
+            holders: Mirror::take(&mut ebpf, "holders", |key: &AddressKey| key.vni)?,
             routers: Mirror::take(&mut ebpf, "routers", |key: &EndpointKey| key.vni)?,
             rules: Mirror::take(&mut ebpf, "rules", |rule: &Rule| rule.vni)?,
             capacity,
@@ -104,14 +103,21 @@ impl Object {
         self.networks.set(slot.into(), &network, 0).map_err(|e| failure("write", "networks", &e))
     }
 
-    /// Replaces a network's entries. An endpoint's new group has its rules before the endpoint joins
-    /// it, so a connection that both the old and the new policies allow is never refused.
+    /// Replaces a network's entries, in an order that allows nothing but what the old or the new
+    /// policies allow. While the rules of both fit the map, it refuses nothing that both allow.
     pub(super) fn write(&mut self, vni: u32, entries: &Entries) -> Result<(), Error> {
+        // Rules name a client by its address, so an address that moves has no holder meanwhile.
+        let mut staying = entries.holders.clone();
+        staying.retain(|key, new| self.holders.get(vni, key).is_some_and(|old| old.mac == new.mac));
         let mut failures = Failures::default();
-        failures.check(self.rules.write(vni, &entries.rules));
-        failures.check(self.members.prune(vni, &entries.members));
-        failures.check(self.members.write(vni, &entries.members));
+        failures.check(self.holders.prune(vni, &staying));
+        let did_rules_fit = self.rules.write(vni, &entries.rules).is_ok();
+        failures.check(self.holders.write(vni, &staying));
         failures.check(self.rules.prune(vni, &entries.rules));
+        if !did_rules_fit {
+            failures.check(self.rules.write(vni, &entries.rules));
+        }
+        failures.check(self.holders.write(vni, &entries.holders));
         failures.check(self.routers.prune(vni, &entries.routers));
         failures.check(self.routers.write(vni, &entries.routers));
         failures.into_result()
@@ -132,20 +138,20 @@ impl Object {
     }
 }
 
-/// Creates the maps, except for the `adopted` ones, which are given by ID.
-fn create_maps(capacity: Capacity, adopted: &BTreeMap<&str, u32>) -> Result<Ebpf, Error> {
+/// Creates the maps, except for the `adopted` ones, which keep their sizes.
+fn create_maps(capacity: Capacity, adopted: &BTreeMap<String, MapInfo>) -> Result<Ebpf, Error> {
     let mut loader = EbpfLoader::new();
     loader.map_max_entries("established", capacity.established);
     loader.map_max_entries("transient", capacity.transient);
     // The loader reuses only a pinned map, and checks its layout.
     let pins =
         private_bpf_file_system().map_err(|e| Error::new("cannot create a BPF file system", &e))?;
-    for (name, id) in adopted {
+    for (name, info) in adopted.iter().filter(|(name, _)| MAPS.contains(&name.as_str())) {
         let what = format!("cannot adopt the eBPF map of {name}");
         let path = format!("/proc/self/fd/{}/{name}", pins.as_raw_fd());
-        let map = MapData::from_id(*id).map_err(|e| Error::new(&what, &e))?;
+        let map = MapData::from_id(info.id()).map_err(|e| Error::new(&what, &e))?;
         map.pin(&path).map_err(|e| Error::new(&what, &e))?;
-        loader.map_pin_path(name, PathBuf::from(path));
+        loader.map_pin_path(name, PathBuf::from(path)).map_max_entries(name, info.max_entries());
     }
     let loaded = loader.load(include_bytes_aligned!("../../bpf/stage.o"));
     loaded.map_err(|e| Error::new("cannot create the eBPF maps of the flow table", &e))

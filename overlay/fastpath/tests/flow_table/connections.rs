@@ -110,10 +110,36 @@ impl Site {
         self.connect(client, false).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     }
 
+    fn udp_socket(&self, endpoint: u8) -> UdpSocket {
+        self.run_in(endpoint, || UdpSocket::bind("[::]:0")).expect("a socket")
+    }
+
+    /// Port 9 of `DB`.
+    fn inbox(&self) -> UdpSocket {
+        let socket = self.run_in(DB, || UdpSocket::bind("[::]:9")).expect("a socket");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        socket
+    }
+
+    /// Describes a filter of each program on the second host.
+    fn filters(&self) -> [String; 3] {
+        let network = self.lab.hosts[1].netns(&NetnsKey::Network(APP));
+        let port = format!("{} ingress", port_name(mac(APP, DB)));
+        [&port, "vx0 ingress", "br0 egress"]
+            .map(|at| sh(&network, &format!("tc filter show dev {at}")))
+    }
+
     /// The number of established flows on each host.
     fn established(&self) -> [u64; 2] {
         self.tables.each_ref().map(|table| table.usage().expect("counters").established)
     }
+}
+
+/// The first byte of the next datagram.
+fn receive(socket: &UdpSocket) -> u8 {
+    let mut byte = [0];
+    socket.recv(&mut byte).expect("a datagram");
+    byte[0]
 }
 
 #[tokio::test]
@@ -127,7 +153,7 @@ async fn both_hosts_track_a_connection_until_it_closes_or_is_revoked() {
         let client = &connection.0[0];
         let ends = [client.local_addr(), client.peer_addr()].map(|end| end.expect("an address"));
         for table in &site.tables {
-            let flows = table.flows().into_iter().filter(|flow| flow.protocol == 6);
+            let flows = table.flows().expect("flows").into_iter().filter(|flow| flow.protocol == 6);
             let flows = flows.map(|flow| (flow.ends, flow.is_direction_known, flow.is_established));
             assert_eq!(flows.collect::<Vec<_>>(), [(ends, true, true)]);
         }
@@ -155,14 +181,17 @@ async fn an_idle_connection_outlasts_a_flood_and_a_full_quota() {
     assert!(site.is_refused(JOB));
     assert_eq!(site.tables[0].usage().expect("counters").refused, 1);
 
-    let flood = site.run_in(JOB, || UdpSocket::bind("0.0.0.0:0")).expect("a socket");
+    let flood = site.udp_socket(JOB);
     let last_port = 8 * CAPACITY.transient as u16;
     for port in 1000..=last_port {
         flood.send_to(b"x", (address(NEIGHBOUR, false), port)).expect("sent");
     }
     for table in &site.tables {
         let is_late = |flow: &OpenFlow| flow.protocol == 17 && flow.ends[1].port() > last_port / 2;
-        eventually("the flood has evicted flows", || table.flows().iter().any(is_late)).await;
+        eventually("the flood has evicted flows", || {
+            table.flows().expect("flows").iter().any(is_late)
+        })
+        .await;
     }
     idle.exchange().expect("the idle connection continues");
     held[0].exchange().expect("so do the flooder's");
@@ -200,10 +229,12 @@ async fn vanished_clients_expire_only_above_half_of_their_quota() {
 async fn a_new_agent_adopts_the_table_under_traffic() {
     let mut site = Site::start(&[WEB]).await;
     site.policies.isolated.insert(mac(APP, WEB), WEB.into());
+    site.policies.allowed.insert(AllowRule::Host(DB.into(), address(JOB, false)));
     site.sync();
     let [idle, busy] = [false, true].map(|is_ipv6| site.connect(WEB, is_ipv6).expect("allowed"));
-    let inbox = site.run_in(DB, || UdpSocket::bind("0.0.0.0:9")).expect("a socket");
-    let denied = site.run_in(NEIGHBOUR, || UdpSocket::bind("0.0.0.0:0")).expect("a socket");
+    let inbox = site.inbox();
+    let [allowed, denied] = [JOB, NEIGHBOUR].map(|client| site.udp_socket(client));
+    let before = site.filters();
     let Site { tables, lab, policies, listener } = site;
     drop(tables);
 
@@ -211,9 +242,10 @@ async fn a_new_agent_adopts_the_table_under_traffic() {
     let tables = thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                denied.send_to(b"x", (address(DB, false), 9)).expect("sent");
+                denied.send_to(&[0], (address(DB, false), 9)).expect("sent");
+                allowed.send_to(&[1], (address(DB, false), 9)).expect("sent");
+                assert_eq!(receive(&inbox), 1, "exactly the allowed datagrams arrive");
                 busy.exchange().expect("the busy connection continues");
-                thread::sleep(Duration::from_micros(200));
             }
         });
         let restart = scope.spawn(|| {
@@ -228,8 +260,9 @@ async fn a_new_agent_adopts_the_table_under_traffic() {
         tables.expect("a restart")
     });
     let mut site = Site { tables, policies, listener, lab };
-    inbox.set_nonblocking(true).expect("a flag");
-    assert_eq!(inbox.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    for (before, after) in before.iter().zip(site.filters()) {
+        assert!(before.contains("overlayd:") && after.contains("overlayd:") && *before != after);
+    }
     idle.exchange().expect("the idle connection continues");
     assert_eq!(site.established(), [2, 2]);
     assert_eq!(site.tables[0].usage().expect("counters").capacity, 32);
@@ -248,28 +281,65 @@ async fn a_missing_filter_fails_closed_and_is_repaired() {
         site.policies.allowed.insert(AllowRule::Host(DB.into(), client));
     }
     site.sync();
-    let inbox = site.run_in(DB, || UdpSocket::bind("0.0.0.0:9")).expect("a socket");
-    inbox.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let inbox = site.inbox();
     let network = site.lab.hosts[1].netns(&NetnsKey::Network(APP));
     let send = |site: &Site, client, byte| {
-        let socket = site.run_in(client, || UdpSocket::bind("0.0.0.0:0")).expect("a socket");
-        let stamp = Verdict::Request.stamp().cast_signed();
-        setsockopt(&socket, sockopt::Priority, &stamp).expect("root");
+        let socket = site.udp_socket(client);
+        setsockopt(&socket, sockopt::Priority, &Verdict::Request.stamp().cast_signed())
+            .expect("root");
         socket.send_to(&[byte], (address(DB, false), 9)).expect("sent");
     };
+    // With conntrack, the router reassembles a packet, and then sends fragments of its own.
+    sh(&network, "nft 'table inet ovt-track { chain c { ct state new; }; }'");
+    let neighbour = site.lab.hosts[1].sandbox("s8");
+    sh(&neighbour, "ip route add fd00:0:0:1::9 via fd00:0:0:1::1; ping -c1 -W60 fd00:0:0:1::1");
     let port = port_name(mac(APP, NEIGHBOUR));
     for (client, link, other) in [(NEIGHBOUR, &*port, WEB), (WEB, "vx0", NEIGHBOUR)] {
-        let mut received = [0];
         sh(&network, &format!("tc filter del dev {link} ingress"));
         send(&site, client, 0);
+        site.udp_socket(client).send_to(&[0; 3000], (address(DB, true), 9)).expect("sent");
         send(&site, other, 1);
-        inbox.recv(&mut received).expect("the other client's datagram");
-        assert_eq!(received, [1], "without the filter on {link}");
+        assert_eq!(receive(&inbox), 1, "without the filter on {link}");
 
         site.tables[1].invalidate();
         site.sync();
         send(&site, client, 2);
-        inbox.recv(&mut received).expect("a datagram");
-        assert_eq!(received, [2], "after the repair of {link}");
+        assert_eq!(receive(&inbox), 2, "after the repair of {link}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn routed_connections_are_checked_too() {
+    let site = Site::start(&[WEB]).await;
+    for client in ["s5", "s6"] {
+        sh(&site.lab.hosts[0].sandbox(client), "ip route add 10.128.1.9 via 10.128.1.1");
+    }
+    site.connect(WEB, false).and_then(|connection| connection.exchange()).expect("allowed");
+    assert!(site.is_refused(JOB));
+
+    let server = SocketAddr::new(address(DB, false), PORT);
+    let from_host = site.lab.hosts[1].ns.run(|| TcpStream::connect_timeout(&server, TIMEOUT));
+    let from_host = from_host.flatten().expect("a host reaches its own endpoints");
+    let ends = [from_host.local_addr().expect("an address"), server];
+    let is_tracked = |flow: &OpenFlow| flow.ends == ends && flow.is_established;
+    eventually("a flow", || site.tables[1].flows().expect("flows").iter().any(is_tracked)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_network_that_returns_gets_new_filters_and_rules() {
+    let mut site = Site::start(&[WEB]).await;
+    let host = &mut site.lab.hosts[1];
+    let network = host.intent.networks.remove(&APP).expect("the network");
+    site.tables[1].sync(&host.intent).expect("a sync");
+    host.settle().await;
+    site.tables[1].sync(&host.intent).expect("a sync");
+    host.intent.networks.insert(APP, network);
+    host.settle().await;
+    stage::act_on_verdicts(host, &site.policies);
+
+    site.allow(&[JOB]);
+    assert!(site.is_refused(WEB));
+    site.connect(JOB, false).expect("allowed");
 }

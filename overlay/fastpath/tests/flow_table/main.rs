@@ -4,7 +4,7 @@
 mod common;
 mod connections;
 mod differential;
-#[path = "../../core/src/stage/packets.rs"]
+#[path = "../../core/src/stage/fuzz/packets.rs"]
 mod packets;
 mod stage;
 mod wires;

@@ -20,18 +20,31 @@ pub(crate) fn sync(host: &Host, table: &mut FlowTable, policies: &Policies) {
 
 /// Adds the rules that act on the verdicts. The router rejects what the stage has denied.
 pub(crate) fn act_on_verdicts(host: &Host, policies: &Policies) {
-    let router = host.intent.networks[&APP].router_mac;
+    let network = &host.intent.networks[&APP];
+    let router = network.router_mac;
     let macs = join(policies.isolated.keys().map(ToString::to_string));
     let ports = join(policies.isolated.keys().map(|mac| port_name(*mac)));
     let passed = stamps(&[Verdict::Request, Verdict::Reply]);
+    let outbound = stamps(&[Verdict::OutboundRequest, Verdict::OutboundReply]);
     let rejected = stamps(&[Verdict::Denied, Verdict::Revoked, Verdict::Full]);
+    let unchecked = class(Verdict::Unchecked);
+    let locals = network.endpoints.values();
+    let restore = locals.flat_map(|local| {
+        local.addresses.iter().map(|net| {
+            let ip = if net.addr().is_ipv4() { "ip" } else { "ip6" };
+            format!("{ip} saddr {} ether saddr set {};", net.addr(), local.mac)
+        })
+    });
+    let restore: String = restore.collect();
     let script = format!(
         "sysctl -qw net.ipv4.ip_forward_update_priority=0
         nft 'table bridge ovt {{
             chain to_router {{
                 type filter hook prerouting priority -280;
+                meta priority none meta priority set {unchecked}
                 {rejected} ether daddr set {router} meta pkttype set host
             }}
+            chain restore_source {{ type filter hook output priority 0; {restore} }}
             chain deliver {{
                 type filter hook postrouting priority 0;
                 ether type arp accept
@@ -39,6 +52,7 @@ pub(crate) fn act_on_verdicts(host: &Host, policies: &Policies) {
                 {passed} accept
                 oifname {ports} drop
                 ether daddr {macs} drop
+                {outbound} accept
                 ether saddr {macs} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop
             }}
         }}
@@ -54,8 +68,12 @@ pub(crate) fn act_on_verdicts(host: &Host, policies: &Policies) {
 }
 
 fn stamps(verdicts: &[Verdict]) -> String {
-    let class = |stamp: u32| format!("{:x}:{:x}", stamp >> 16, stamp & 0xffff);
-    format!("meta priority {}", join(verdicts.iter().map(|verdict| class(verdict.stamp()))))
+    format!("meta priority {}", join(verdicts.iter().copied().map(class)))
+}
+
+/// A verdict's stamp, as `nft` writes a priority.
+fn class(verdict: Verdict) -> String {
+    format!("{:x}:{:x}", verdict.stamp() >> 16, verdict.stamp() & 0xffff)
 }
 
 fn join(elements: impl Iterator<Item = String>) -> String {

@@ -6,6 +6,7 @@
 // The target has no stable atomic addition.
 #![feature(core_intrinsics)]
 #![expect(internal_features)]
+#![expect(clippy::len_without_is_empty, reason = "no packet is empty")]
 
 mod packet;
 mod value;

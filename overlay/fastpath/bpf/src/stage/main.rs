@@ -43,7 +43,7 @@ fn check_tunnel(context: TcContext) -> i32 {
 fn check_router(context: TcContext) -> i32 {
     let packet = Packet::new(&context);
     // A packet from the bridge keeps its verdict, or stays without one. The router's IPv6 fragments
-    // lose their ingress device.
+    // lose their ingress device, so the bridge's rules must stamp a frame that has none.
     if packet.ingress_device() == packet.device() || Verdict::is_stamp(packet.priority()) {
         return Action::DECLINE.code();
     }

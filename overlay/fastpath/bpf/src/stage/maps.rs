@@ -5,7 +5,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap};
 use fastpath_core::flow::FlowKey;
 use fastpath_core::stage::maps::{
-    Flow, MAX_NETWORKS, Maps, Member, MemberKey, Network, Overflow, OwnerKey, Router, Tier, Totals,
+    AddressKey, Flow, Holder, MAX_NETWORKS, Maps, Network, Overflow, OwnerKey, Router, Tier, Totals,
 };
 use fastpath_core::tables::{EndpointKey, Rule};
 use kernel::{Value, add_atomically};
@@ -14,8 +14,8 @@ use kernel::{Value, add_atomically};
 #[map(name = "networks")]
 static NETWORKS: Array<Network> = Array::with_max_entries(MAX_NETWORKS, 0);
 
-#[map(name = "members")]
-static MEMBERS: HashMap<MemberKey, Member> = HashMap::with_max_entries(1 << 19, BPF_F_NO_PREALLOC);
+#[map(name = "holders")]
+static HOLDERS: HashMap<AddressKey, Holder> = HashMap::with_max_entries(1 << 19, BPF_F_NO_PREALLOC);
 
 #[map(name = "routers")]
 static ROUTERS: HashMap<EndpointKey, Router> =
@@ -48,8 +48,8 @@ pub(crate) struct KernelMaps {
 }
 
 impl Maps for KernelMaps {
-    fn member(&mut self, key: &MemberKey) -> Member {
-        Value::find(&MEMBERS, key).map_or_default(|member| *member)
+    fn holder(&mut self, key: &AddressKey) -> Holder {
+        Value::find(&HOLDERS, key).map_or_default(|holder| *holder)
     }
 
     fn router(&mut self, key: &EndpointKey) -> Option<&Router> {
@@ -69,8 +69,8 @@ impl Maps for KernelMaps {
         self.flow.as_deref_mut()
     }
 
-    fn set_transient(&mut self, key: &FlowKey, flow: &Flow) {
-        let _ = TRANSIENT.insert(key, flow, BPF_ANY.into());
+    fn set_transient(&mut self, key: &FlowKey, flow: &Flow) -> bool {
+        TRANSIENT.insert(key, flow, BPF_ANY.into()).is_ok()
     }
 
     fn add_established(&mut self, key: &FlowKey, flow: &Flow) -> bool {

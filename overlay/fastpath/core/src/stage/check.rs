@@ -4,8 +4,8 @@ use zerocopy::IntoBytes as _;
 
 use super::Verdict;
 use super::headers::{Headers, Kind, Source};
-use super::maps::{Account, Flow, Maps, Member, MemberKey, Network, Overflow, Owner};
-use super::table::{self, Direction, Path};
+use super::maps::{Account, AddressKey, Flow, Holder, Maps, Network, Overflow, Owner};
+use super::table::{self, Direction, OrientedKey};
 use crate::tables::{EndpointKey, Rule};
 use crate::wire::{ACK, Address, End, Ethernet, FIN, Family, RST, SYN};
 
@@ -18,7 +18,7 @@ impl Origin {
     /// From the uplink, or from the router itself.
     pub const HOST: Self = Self(0);
     /// From another host. This host's rules have verified that the source MAC belongs to it.
-    pub const TUNNEL: Self = Self(Member::REMOTE);
+    pub const TUNNEL: Self = Self(Holder::REMOTE);
 
     /// From the endpoint behind the bridge port with this index.
     pub const fn port(index: u32) -> Self {
@@ -26,11 +26,11 @@ impl Origin {
     }
 }
 
-/// Who vouches for a packet's source address.
+/// The kind of sender, which decides how far a packet's source address is trusted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sender {
     /// The endpoint that has the address has sent it.
-    Member,
+    Endpoint,
     /// This host, whose own rules decide what reaches its endpoints.
     Host,
     /// Another host's router. The address is not verified.
@@ -59,8 +59,8 @@ pub fn check(
         return Verdict::Unchecked;
     }
     let vni = network.vni;
-    let from = maps.member(&MemberKey { vni, address: *headers.address(End::Source) });
-    let to = maps.member(&MemberKey { vni, address: *headers.address(End::Destination) });
+    let from = maps.holder(&AddressKey { vni, address: *headers.address(End::Source) });
+    let to = maps.holder(&AddressKey { vni, address: *headers.address(End::Destination) });
     let sender = identify(maps, vni, origin, &ethernet, &from);
     let packet = Packet { vni, headers: &headers, sender, from, to, now };
     if sender == Sender::Host {
@@ -87,14 +87,14 @@ fn identify(
     vni: u32,
     origin: Origin,
     ethernet: &Ethernet,
-    from: &Member,
+    from: &Holder,
 ) -> Sender {
     if origin == Origin::HOST {
         return Sender::Host;
     }
     if from.exists() {
         let is_own = from.port == origin.0 && from.mac == ethernet.source;
-        return if is_own { Sender::Member } else { Sender::Unknown };
+        return if is_own { Sender::Endpoint } else { Sender::Unknown };
     }
     if origin != Origin::TUNNEL {
         return Sender::Unknown;
@@ -111,8 +111,8 @@ struct Packet<'a> {
     vni: u32,
     headers: &'a Headers,
     sender: Sender,
-    from: Member,
-    to: Member,
+    from: Holder,
+    to: Holder,
     now: u32,
 }
 
@@ -133,11 +133,15 @@ impl Packet<'_> {
 
     fn check_flow(&self, maps: &mut impl Maps) -> Verdict {
         let Headers { kind, tcp_flags, .. } = *self.headers;
-        let path = Path::for_flow(self.vni, self.headers);
+        let oriented = OrientedKey::for_flow(self.vni, self.headers);
         if kind == Kind::Query || tcp_flags & (SYN | ACK) == SYN {
-            return self.check_opening(maps, &path);
+            return self.check_opening(maps, &oriented);
         }
-        let found = table::follow(maps, &path, self.headers, self.now);
+        // Such a router forwards no replies, and must not change the flows of other paths.
+        if self.sender == Sender::Router && !self.may_connect(maps) {
+            return Verdict::Denied;
+        }
+        let found = table::follow(maps, &oriented, self.headers, self.now);
         if kind == Kind::QueryReply && found.direction != Direction::Reply {
             return self.stray();
         }
@@ -145,9 +149,11 @@ impl Packet<'_> {
         let direction = if is_first { Direction::Request } else { found.direction };
         // As in conntrack, only a plain ACK shows that an unknown connection is open.
         let is_picked_up = !found.exists && tcp_flags & (SYN | FIN | RST | ACK) == ACK;
-        if self.is_allowed(maps, direction, found.exists) {
+        if self.is_allowed(maps, direction) {
             if is_first || is_picked_up {
-                self.open(maps, &path, direction);
+                // An endpoint may connect to any external address, and needs a flow for the replies.
+                let direction = if self.to.exists() { direction } else { Direction::Request };
+                self.open(maps, &oriented, direction);
             }
             return self.pass(direction);
         }
@@ -156,22 +162,22 @@ impl Packet<'_> {
         }
         // The rejection ends the connection without a packet that the stage would see.
         if kind == Kind::Segment {
-            table::demote(maps, &path.key);
+            table::demote(maps, &oriented.key);
         }
         if direction == Direction::Request { Verdict::Denied } else { Verdict::Revoked }
     }
 
     /// Checks a SYN or a query. It is a request, whatever the table holds.
-    fn check_opening(&self, maps: &mut impl Maps, path: &Path) -> Verdict {
+    fn check_opening(&self, maps: &mut impl Maps, oriented: &OrientedKey) -> Verdict {
         if !self.may_connect(maps) {
             return Verdict::Denied;
         }
         let verdict = self.pass(Direction::Request);
         if self.headers.kind == Kind::Segment {
-            if table::reuse_established(maps, path, self.now) {
+            if table::reuse_established(maps, oriented, self.now) {
                 return verdict;
             }
-            if !table::has_room(maps, path, self.owner(Direction::Request)) {
+            if !table::has_room(maps, oriented, self.owner()) {
                 let is_refused = self.is_isolated();
                 maps.count_overflow(if is_refused {
                     Overflow::Refused
@@ -181,7 +187,7 @@ impl Packet<'_> {
                 return if is_refused { Verdict::Full } else { verdict };
             }
         }
-        self.open(maps, path, Direction::Request);
+        self.open(maps, oriented, Direction::Request);
         verdict
     }
 
@@ -198,16 +204,16 @@ impl Packet<'_> {
             return self.stray();
         }
         let peer = *quote.address(End::Destination);
-        let is_from_peer = if self.sender == Sender::Member {
+        let is_from_peer = if self.sender == Sender::Endpoint {
             peer == *self.headers.address(End::Source)
         } else {
-            !maps.member(&MemberKey { vni: self.vni, address: peer }).exists()
+            !maps.holder(&AddressKey { vni: self.vni, address: peer }).exists()
         };
-        let found = table::find(maps, &Path::for_flow(self.vni, &quote), self.now, |_| {});
+        let found = table::find(maps, &OrientedKey::for_flow(self.vni, &quote), self.now, |_| {});
         // The endpoint's own connections do not pass such a router.
         let is_off_path = self.sender == Sender::Router && found.direction == Direction::Request;
         if is_from_peer && found.exists && !is_off_path {
-            self.pass(Direction::Reply)
+            self.pass(found.direction.reversed())
         } else {
             self.stray()
         }
@@ -217,29 +223,26 @@ impl Packet<'_> {
     fn expect_fragments(&self, maps: &mut impl Maps, verdict: Verdict) {
         let is_reply = matches!(verdict, Verdict::Reply | Verdict::OutboundReply);
         let direction = if is_reply { Direction::Reply } else { Direction::Request };
-        let path = Path::for_fragments(self.vni, self.headers);
-        maps.set_transient(&path.key, &Flow::new(&path, direction, Owner::default(), self.now));
+        let oriented = OrientedKey::for_fragments(self.vni, self.headers);
+        maps.set_transient(
+            &oriented.key,
+            &Flow::new(&oriented, direction, Owner::default(), self.now),
+        );
     }
 
     fn check_later_fragment(&self, maps: &mut impl Maps) -> Verdict {
         if self.sender == Sender::Host || !self.is_isolated() {
             return self.pass(Direction::Unknown);
         }
-        let path = Path::for_fragments(self.vni, self.headers);
-        let found = table::find(maps, &path, self.now, |_| {});
+        let oriented = OrientedKey::for_fragments(self.vni, self.headers);
+        let found = table::find(maps, &oriented, self.now, |_| {});
         if found.exists { self.pass(found.direction) } else { Verdict::Stray }
     }
 
     /// A packet of unknown direction must be allowed whichever end is the client. Its sender chooses
     /// its own port, so no port tells which one that is.
-    fn is_allowed(&self, maps: &mut impl Maps, direction: Direction, has_flow: bool) -> bool {
-        let may_be_request = match self.sender {
-            // Such a router forwards no replies.
-            Sender::Router => true,
-            Sender::EgressRouter => direction == Direction::Request || !has_flow,
-            _ => direction != Direction::Reply,
-        };
-        (!may_be_request || self.may_connect(maps))
+    fn is_allowed(&self, maps: &mut impl Maps, direction: Direction) -> bool {
+        (direction == Direction::Reply || self.may_connect(maps))
             && (direction == Direction::Request || self.may_reply(maps))
     }
 
@@ -249,7 +252,7 @@ impl Packet<'_> {
             return true;
         }
         let rule = self.rule(&self.to, End::Destination);
-        if self.sender == Sender::Member {
+        if self.sender == Sender::Endpoint {
             return rule.is_allowed(|rule| maps.has_rule(rule));
         }
         self.headers.kind != Kind::Query
@@ -266,7 +269,7 @@ impl Packet<'_> {
     }
 
     /// The exact rule for a connection to the server at this `end` of the packet.
-    fn rule(&self, server: &Member, end: End) -> Rule {
+    fn rule(&self, server: &Holder, end: End) -> Rule {
         Rule {
             vni: self.vni,
             group: server.group,
@@ -276,20 +279,18 @@ impl Packet<'_> {
         }
     }
 
-    fn open(&self, maps: &mut impl Maps, path: &Path, direction: Direction) {
-        let flow = Flow::new(path, direction, self.owner(direction), self.now);
-        table::open(maps, path, self.headers, flow);
+    fn open(&self, maps: &mut impl Maps, oriented: &OrientedKey, direction: Direction) {
+        let flow = Flow::new(oriented, direction, self.owner(), self.now);
+        table::open(maps, oriented, self.headers, flow);
     }
 
     /// The owner of a flow that this packet opens.
-    fn owner(&self, direction: Direction) -> Owner {
-        let (mac, account) = if self.from.exists() {
-            (self.from.mac, Account::OPENED)
+    fn owner(&self) -> Owner {
+        if self.from.exists() {
+            Owner { mac: self.from.mac, account: Account::OPENED }
         } else {
-            (self.to.mac, Account::ACCEPTED)
-        };
-        let is_picked_up = direction == Direction::Unknown;
-        Owner { mac, account: if is_picked_up { Account::PICKED_UP } else { account } }
+            Owner { mac: self.to.mac, account: Account::ACCEPTED }
+        }
     }
 
     fn pass(&self, direction: Direction) -> Verdict {

@@ -15,8 +15,12 @@ pub const MAX_EXTENSIONS: usize = 8;
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
-const AUTHENTICATION: u8 = 51;
 const DESTINATION_OPTIONS: u8 = 60;
+
+const IPV4_FRAGMENT_OFFSET: u16 = 0x1fff;
+const IPV4_MORE_FRAGMENTS: u16 = 0x2000;
+const IPV6_FRAGMENT_OFFSET: u16 = 0xfff8;
+const IPV6_MORE_FRAGMENTS: u16 = 0x0001;
 
 /// The length of an ICMP header, and of the part of a transport header that an error must quote.
 const SHORT_HEADER_LEN: u32 = 8;
@@ -126,10 +130,11 @@ impl Headers {
         }
         self.addresses = ip.addresses.map(Address::from_ipv4);
         self.protocol = ip.protocol;
-        let fragment = ip.fragment.get();
-        if fragment & 0x3fff != 0 {
+        let is_later = ip.fragment.get() & IPV4_FRAGMENT_OFFSET != 0;
+        let has_more = ip.fragment.get() & IPV4_MORE_FRAGMENTS != 0;
+        if is_later || has_more {
             let id = u32::from(ip.id.0) << 8 | u32::from(ip.protocol);
-            self.start_fragment(id, fragment & 0x1fff != 0, fragment & 0x2000 != 0);
+            self.start_fragment(id, is_later, has_more);
         }
         true
     }
@@ -161,12 +166,10 @@ impl Headers {
         !self.has_extension()
     }
 
+    /// As in nftables, IPsec's authentication header counts as a protocol.
     fn has_extension(&self) -> bool {
         self.kind != Kind::LaterFragment
-            && matches!(
-                self.protocol,
-                HOP_BY_HOP | ROUTING | FRAGMENT | AUTHENTICATION | DESTINATION_OPTIONS
-            )
+            && matches!(self.protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS)
     }
 
     fn skip_extension(&mut self, source: &impl Source) -> bool {
@@ -175,16 +178,16 @@ impl Headers {
             return false;
         }
         let kind = core::mem::replace(&mut self.protocol, header.next_header);
-        let units = u32::from(header.len);
         if kind != FRAGMENT {
-            return self.skip(if kind == AUTHENTICATION { units * 4 + 8 } else { units * 8 + 8 });
+            return self.skip(u32::from(header.len) * 8 + 8);
         }
         // Linux refuses a second fragment header.
         if self.is_fragment || !self.skip(size_of::<Extension>() as u32) {
             return false;
         }
-        let fragment = header.fragment.get();
-        self.start_fragment(header.id.0, fragment >> 3 != 0, fragment & 1 != 0);
+        let is_later = header.fragment.get() & IPV6_FRAGMENT_OFFSET != 0;
+        let has_more = header.fragment.get() & IPV6_MORE_FRAGMENTS != 0;
+        self.start_fragment(header.id.0, is_later, has_more);
         true
     }
 
@@ -194,7 +197,7 @@ impl Headers {
         if is_later {
             self.kind = Kind::LaterFragment;
         } else if has_more {
-            // The next fragment starts at a multiple of 8 bytes, and would replace the remainder.
+            // In IPv4, Linux cuts such a fragment to a multiple of 8 bytes.
             self.end -= (self.end - self.offset) % 8;
         }
     }

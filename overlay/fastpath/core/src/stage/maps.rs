@@ -18,15 +18,16 @@ pub const MAX_NETWORKS: u32 = 4096;
 /// therefore ends the borrow of the previous entry.
 pub trait Maps {
     /// The endpoint that has an address, or the default value.
-    fn member(&mut self, key: &MemberKey) -> Member;
+    fn holder(&mut self, key: &AddressKey) -> Holder;
     /// The router of another host.
     fn router(&mut self, key: &EndpointKey) -> Option<&Router>;
     /// Whether an allow rule exists.
     fn has_rule(&mut self, rule: &Rule) -> bool;
     /// A flow.
     fn flow(&mut self, tier: Tier, key: &FlowKey) -> Option<&mut Flow>;
-    /// Adds or replaces a transient flow, and evicts another if the map is full.
-    fn set_transient(&mut self, key: &FlowKey, flow: &Flow);
+    /// Adds or replaces a transient flow, and evicts another if the map is full. Returns `false` if
+    /// none could be evicted.
+    fn set_transient(&mut self, key: &FlowKey, flow: &Flow) -> bool;
     /// Returns `false` if the flow exists, or the map is full.
     fn add_established(&mut self, key: &FlowKey, flow: &Flow) -> bool;
     /// Returns `false` if the flow is missing.
@@ -54,20 +55,20 @@ pub struct Network {
     pub padding: u16,
 }
 
-/// The key of a [`Member`].
+/// The key of a [`Holder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub struct MemberKey {
+pub struct AddressKey {
     /// The network.
     pub vni: u32,
     /// One of the endpoint's addresses. A link-local one has no entry.
     pub address: Address,
 }
 
-/// An endpoint on any host. The default value stands for none.
+/// The endpoint that has an address, on any host. The default value stands for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub struct Member {
+pub struct Holder {
     /// The index of its bridge port, [`Self::REMOTE`] or [`Self::NO_PORT`].
     pub port: u32,
     /// Its policy group, or 0 if it is not isolated.
@@ -78,7 +79,7 @@ pub struct Member {
     pub padding: u16,
 }
 
-impl Member {
+impl Holder {
     /// The port of an endpoint on another host.
     pub const REMOTE: u32 = u32::MAX;
     /// The port of a local endpoint whose link does not exist yet.
@@ -118,7 +119,7 @@ pub struct Flow {
     pub last_seen: u32,
     /// Whose quota it uses while it is established.
     pub owner: Owner,
-    /// By side: whether it has opened the flow. Neither is set if the stage has missed the start.
+    /// By side: whether it has opened the flow. Neither is set if that is unknown.
     pub is_client: [Flag; 2],
     /// By side: whether it has sent a packet. For TCP, that is an ACK since the last reset.
     /// Two CPUs can follow the two directions, so the sides share no byte.
@@ -127,8 +128,9 @@ pub struct Flow {
     pub has_finished: [Flag; 2],
     /// Whether the TCP connection has ever been open.
     pub was_open: Flag,
-    /// Zero.
-    pub padding: u8,
+    /// Whether the stage has missed the connection's start. Such a flow stays transient, because
+    /// it may be one that its owner had no room for.
+    pub is_picked_up: Flag,
 }
 
 /// What has a quota of established flows, within one network.
@@ -143,8 +145,7 @@ pub struct Owner {
     pub account: Account,
 }
 
-/// An endpoint has a quota for each kind of flow, so that no other party can use up the one for its
-/// own connections.
+/// An endpoint has two quotas, so that external clients cannot use up the one for its own connections.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable,
 )]
@@ -156,8 +157,6 @@ impl Account {
     pub const OPENED: Self = Self(0);
     /// Those that it has accepted from outside the network.
     pub const ACCEPTED: Self = Self(1);
-    /// Those whose start the stage has missed.
-    pub const PICKED_UP: Self = Self(2);
 }
 
 /// The key of an owner's number of established flows.
@@ -187,7 +186,7 @@ pub struct Totals {
 pub enum Overflow {
     /// It is refused, because one end is isolated.
     Refused,
-    /// It passes, and its direction stays unknown.
+    /// It passes, and is later picked up without its direction.
     Untracked,
 }
 

@@ -7,8 +7,8 @@
 //!           a reset, both FINs, or expiry
 //! ```
 //!
-//! A connection that has been open is never deleted, and only the LRU map evicts it. A forged reset
-//! therefore ends nothing, and no sequence numbers are tracked.
+//! A connection that has been open is never deleted, and only the LRU map evicts it. After a forged
+//! reset it continues, unless it stays idle until it is evicted. No sequence numbers are tracked.
 //!
 //! An established flow hides an outdated transient copy. Deleting the copy would let another CPU miss
 //! the flow in both maps.
@@ -19,26 +19,27 @@ use super::headers::{Headers, Kind};
 use super::maps::{Expiry, Flow, Maps, Owner, OwnerKey, Tier, Totals};
 use crate::flow::FlowKey;
 use crate::tables::Flag;
-use crate::wire::{ACK, Address, End, FIN, ICMP, ICMPV6, RST, TCP, UDP, UDP_LITE};
+use crate::wire::{ACK, Address, Be16, End, FIN, ICMP, ICMPV6, RST, TCP, UDP, UDP_LITE};
 
 /// The protocol in the key of a fragmented packet's entry, whose ports hold the packet's ID.
 pub const FRAGMENTS: u32 = 0x100;
 
 /// A flow's key, and the side of a packet's sender in it.
-pub(super) struct Path {
+pub(super) struct OrientedKey {
     pub(super) key: FlowKey,
     /// 0 or 1. The verifier forgets the bounds of a narrower type on the stack.
     sender: usize,
 }
 
-impl Path {
+impl OrientedKey {
     pub(super) fn for_flow(vni: u32, headers: &Headers) -> Self {
         let [source, destination] = headers.addresses;
         let [source_port, destination_port] = headers.ports;
-        let rank = |address: Address| -> [u64; 2] { transmute!(address) };
-        let ([source_high, source_low], [high, low]) = (rank(source), rank(destination));
-        let is_from_side_1 =
-            (source_low, source_high, source_port.0) > (low, high, destination_port.0);
+        let rank = |address: Address, port: Be16| {
+            let [high, low]: [u64; 2] = transmute!(address);
+            (low, high, port.0)
+        };
+        let is_from_side_1 = rank(source, source_port) > rank(destination, destination_port);
         let (addresses, ports) = if is_from_side_1 {
             ([destination, source], [destination_port, source_port])
         } else {
@@ -48,7 +49,7 @@ impl Path {
         Self { key, sender: is_from_side_1.into() }
     }
 
-    /// The path of a fragmented packet. Its sender is on side 0.
+    /// The key of a fragmented packet. Its sender is on side 0.
     pub(super) fn for_fragments(vni: u32, headers: &Headers) -> Self {
         let ports = transmute!(headers.fragment_id);
         let key = FlowKey { vni, addresses: headers.addresses, ports, protocol: FRAGMENTS };
@@ -79,10 +80,25 @@ pub(super) enum Direction {
     Unknown,
 }
 
+impl Direction {
+    pub(super) const fn reversed(self) -> Self {
+        match self {
+            Self::Request => Self::Reply,
+            Self::Reply => Self::Request,
+            Self::Unknown => Self::Unknown,
+        }
+    }
+}
+
 impl Flow {
-    pub(super) fn new(path: &Path, direction: Direction, owner: Owner, now: u32) -> Self {
+    pub(super) fn new(
+        oriented: &OrientedKey,
+        direction: Direction,
+        owner: Owner,
+        now: u32,
+    ) -> Self {
         let client = if direction == Direction::Reply { End::Destination } else { End::Source };
-        let is_client = path.only(client, direction != Direction::Unknown);
+        let is_client = oriented.only(client, direction != Direction::Unknown);
         Self { last_seen: now, owner, is_client, ..Self::default() }
     }
 
@@ -91,16 +107,16 @@ impl Flow {
         now.wrapping_sub(self.last_seen).cast_signed().max(0).cast_unsigned()
     }
 
-    /// Whether a transient flow with this key has timed out. The timeouts are conntrack's.
+    /// Whether a transient flow with this key has timed out. The timeouts are close to conntrack's.
     pub fn has_timed_out(&self, key: &FlowKey, now: u32) -> bool {
-        let timeout_seconds = match u8::try_from(key.protocol) {
+        let timeout_ticks = match u8::try_from(key.protocol) {
             Ok(TCP) if self.was_open.get() => return false,
             Ok(TCP) => 120,
             Ok(UDP | UDP_LITE) if are_both(self.has_sent) => 120,
             Ok(UDP | UDP_LITE | ICMP | ICMPV6) | Err(_) => 30,
             Ok(_) => 600,
         };
-        self.idle_ticks(now) > timeout_seconds
+        self.idle_ticks(now) > timeout_ticks
     }
 
     /// Whether both sides are sending.
@@ -108,19 +124,24 @@ impl Flow {
         are_both(self.has_sent) && !are_both(self.has_finished)
     }
 
-    fn direction(&self, path: &Path) -> Direction {
-        if self.is_client[path.side(End::Source)].get() {
+    fn direction(&self, oriented: &OrientedKey) -> Direction {
+        if self.is_client[oriented.side(End::Source)].get() {
             Direction::Request
-        } else if self.is_client[path.side(End::Destination)].get() {
+        } else if self.is_client[oriented.side(End::Destination)].get() {
             Direction::Reply
         } else {
             Direction::Unknown
         }
     }
 
-    /// Writes only what changes, so that two CPUs can share the cache line.
-    fn follow(&mut self, path: &Path, kind: Kind, tcp_flags: u8) {
-        let side = path.side(End::Source);
+    /// An ordinary packet writes nothing within one tick, so that two CPUs can share the cache line.
+    fn follow(&mut self, oriented: &OrientedKey, headers: &Headers, now: u32) {
+        let Headers { kind, tcp_flags, .. } = *headers;
+        let side = oriented.side(End::Source);
+        // An end that has closed may be gone, and its peer must not keep the flow from expiring.
+        if self.last_seen != now && !self.has_finished[oriented.side(End::Destination)].get() {
+            self.last_seen = now;
+        }
         if tcp_flags & RST != 0 {
             self.has_sent = Default::default();
             return;
@@ -173,21 +194,25 @@ pub(super) struct Lookup {
 /// Finds a flow, and passes it to `update`.
 pub(super) fn find(
     maps: &mut impl Maps,
-    path: &Path,
+    oriented: &OrientedKey,
     now: u32,
     update: impl FnOnce(&mut Flow),
 ) -> Lookup {
     let missing = Lookup { exists: false, direction: Direction::Unknown, tier: Tier::Transient };
-    if path.key.protocol == TCP.into()
-        && let Some(flow) = maps.flow(Tier::Established, &path.key)
+    if oriented.key.protocol == TCP.into()
+        && let Some(flow) = maps.flow(Tier::Established, &oriented.key)
     {
         update(flow);
-        return Lookup { exists: true, direction: flow.direction(path), tier: Tier::Established };
+        return Lookup {
+            exists: true,
+            direction: flow.direction(oriented),
+            tier: Tier::Established,
+        };
     }
-    match maps.flow(Tier::Transient, &path.key) {
-        Some(flow) if !flow.has_timed_out(&path.key, now) => {
+    match maps.flow(Tier::Transient, &oriented.key) {
+        Some(flow) if !flow.has_timed_out(&oriented.key, now) => {
             update(flow);
-            Lookup { exists: true, direction: flow.direction(path), ..missing }
+            Lookup { exists: true, direction: flow.direction(oriented), ..missing }
         }
         _ => missing,
     }
@@ -197,19 +222,21 @@ pub(super) fn find(
 ///
 /// The caller may yet refuse the packet. That keeps a denied flow from timing out and then
 /// reopening in the opposite direction.
-pub(super) fn follow(maps: &mut impl Maps, path: &Path, headers: &Headers, now: u32) -> Lookup {
+pub(super) fn follow(
+    maps: &mut impl Maps,
+    oriented: &OrientedKey,
+    headers: &Headers,
+    now: u32,
+) -> Lookup {
     let mut is_open = false;
-    let found = find(maps, path, now, |flow| {
-        if flow.last_seen != now {
-            flow.last_seen = now;
-        }
-        flow.follow(path, headers.kind, headers.tcp_flags);
+    let found = find(maps, oriented, now, |flow| {
+        flow.follow(oriented, headers, now);
         is_open = flow.is_open();
     });
     if headers.kind == Kind::Segment {
         match found.tier {
-            Tier::Transient if is_open => promote(maps, path),
-            Tier::Established if !is_open => demote(maps, &path.key),
+            Tier::Transient if is_open => promote(maps, oriented),
+            Tier::Established if !is_open => demote(maps, &oriented.key),
             _ => {}
         }
     }
@@ -217,36 +244,49 @@ pub(super) fn follow(maps: &mut impl Maps, path: &Path, headers: &Headers, now: 
 }
 
 /// Adds a flow at its first packet, or replaces a transient one.
-pub(super) fn open(maps: &mut impl Maps, path: &Path, headers: &Headers, mut flow: Flow) {
+pub(super) fn open(
+    maps: &mut impl Maps,
+    oriented: &OrientedKey,
+    headers: &Headers,
+    mut flow: Flow,
+) {
     let has_sent = headers.kind != Kind::Segment || headers.tcp_flags & ACK != 0;
-    flow.has_sent = path.only(End::Source, has_sent);
-    maps.set_transient(&path.key, &flow);
+    flow.has_sent = oriented.only(End::Source, has_sent);
+    flow.is_picked_up = Flag::new(headers.tcp_flags & ACK != 0);
+    maps.set_transient(&oriented.key, &flow);
 }
 
 /// Lets a SYN reuse the established flow of a connection whose end the stage has missed, if there
 /// is one. Its direction stays, because the SYN may be forged.
-pub(super) fn reuse_established(maps: &mut impl Maps, path: &Path, now: u32) -> bool {
-    let Some(flow) = maps.flow(Tier::Established, &path.key) else { return false };
-    flow.last_seen = now;
-    flow.has_finished = Default::default();
+pub(super) fn reuse_established(maps: &mut impl Maps, oriented: &OrientedKey, now: u32) -> bool {
+    let Some(flow) = maps.flow(Tier::Established, &oriented.key) else { return false };
+    if flow.direction(oriented) == Direction::Request {
+        flow.last_seen = now;
+        flow.has_finished = Default::default();
+    }
     true
 }
 
 /// Whether an owner may have another established flow.
-pub(super) fn has_room(maps: &mut impl Maps, path: &Path, owner: Owner) -> bool {
-    let usage = maps.usage(&path.owner_key(owner));
+pub(super) fn has_room(maps: &mut impl Maps, oriented: &OrientedKey, owner: Owner) -> bool {
+    let usage = maps.usage(&oriented.owner_key(owner));
     maps.totals().is_some_and(|totals| totals.has_room(usage))
 }
 
 /// Without room, the flow stays transient, and its next packet tries again.
-fn promote(maps: &mut impl Maps, path: &Path) {
-    let Some(entry) = maps.flow(Tier::Transient, &path.key) else { return };
-    entry.was_open = Flag::new(true);
+fn promote(maps: &mut impl Maps, oriented: &OrientedKey) {
+    let Some(entry) = maps.flow(Tier::Transient, &oriented.key) else { return };
+    if !entry.was_open.get() {
+        entry.was_open = Flag::new(true);
+    }
     let flow = *entry;
-    let owner = path.owner_key(flow.owner);
-    if has_room(maps, path, flow.owner)
+    let owner = oriented.owner_key(flow.owner);
+    // Another CPU can have closed the flow meanwhile.
+    if flow.is_open()
+        && !flow.is_picked_up.get()
+        && has_room(maps, oriented, flow.owner)
         && maps.charge(&owner, 1)
-        && !maps.add_established(&path.key, &flow)
+        && !maps.add_established(&oriented.key, &flow)
     {
         maps.charge(&owner, -1);
     }
@@ -257,8 +297,7 @@ fn promote(maps: &mut impl Maps, path: &Path) {
 pub(super) fn demote(maps: &mut impl Maps, key: &FlowKey) {
     let Some(entry) = maps.flow(Tier::Established, key) else { return };
     let flow = Flow { has_sent: Default::default(), ..*entry };
-    maps.set_transient(key, &flow);
-    if maps.remove_established(key) {
+    if maps.set_transient(key, &flow) && maps.remove_established(key) {
         maps.charge(&OwnerKey { vni: key.vni, owner: flow.owner }, -1);
     }
 }

@@ -6,9 +6,9 @@ mod table;
 
 use std::net::SocketAddr;
 
-use super::maps::Member;
-use super::memory::{Memory, OWN_ROUTER, addresses};
-use super::packets::{ACK, Packet, SYN};
+use super::fuzz::memory::{Memory, OWN_ROUTER, addresses};
+use super::fuzz::packets::{ACK, Packet, SYN};
+use super::maps::Holder;
 use super::{Origin, Verdict};
 
 /// A local endpoint that is isolated. Its group has the same number.
@@ -40,7 +40,7 @@ fn sites_with_capacity(capacity: i64) -> [Site; 2] {
         maps.set_endpoint(DB, DB.into(), DB.into());
         maps.set_endpoint(WEB, WEB.into(), 0);
         maps.set_endpoint(JOB, JOB.into(), 0);
-        maps.set_endpoint(FAR, Member::REMOTE, 0);
+        maps.set_endpoint(FAR, Holder::REMOTE, 0);
         Site { maps, family, now: 1000 }
     })
 }

@@ -12,7 +12,7 @@ pub enum Verdict {
     /// It may reach the endpoint that has its destination address. It comes from its flow's client,
     /// or the client is unknown.
     Request,
-    /// The same, but it comes from the server, or is an ICMP error about the flow.
+    /// The same, but it comes from the server.
     Reply,
     /// As [`Self::Request`], to an address that no endpoint has.
     OutboundRequest,

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use crate::frame::Frame;
-use crate::stage::packets::octets;
-pub(super) use crate::stage::packets::{checksum, transport_checksum};
+use crate::stage::fuzz::packets::octets;
+pub(super) use crate::stage::fuzz::packets::{checksum, transport_checksum};
 use crate::tables::Endpoint;
 use crate::wire::{ACK, Address, TCP, UDP};
 

@@ -2,8 +2,8 @@ use std::net::SocketAddr;
 
 use proptest::prelude::*;
 
+use crate::stage::fuzz::packets::{Packet, SYN, padding_header};
 use crate::stage::headers::{Headers, Kind, MAX_EXTENSIONS, Source};
-use crate::stage::packets::{Packet, SYN, padding_header};
 use crate::wire::{End, Family, TCP, UDP};
 
 fn parse(frame: &[u8]) -> Option<Headers> {
@@ -84,6 +84,10 @@ proptest! {
         let mut quote = Headers::default();
         prop_assert!(quote.parse_quote(&&frame[..], family, &error));
         prop_assert_eq!((ends(&quote), quote.protocol), (expected, packet.protocol));
+
+        let frame = packet.error_from(expected[1].ip()).error_from(expected[0].ip()).frame();
+        let error = parse(&frame).expect("accepted");
+        prop_assert!(!Headers::default().parse_quote(&&frame[..], family, &error), "about an error");
     }
 }
 
@@ -100,7 +104,7 @@ fn padding_is_not_taken_for_a_header() {
 fn a_first_fragment_must_hold_the_transport_header() {
     for ends in both_families() {
         let packet = Packet::tcp(ends, SYN, [0; 2], &[0; 40]);
-        // Linux cuts the fragment of 20 bytes to 16.
+        // Linux cuts the fragment of 20 bytes to 16, or drops it in IPv6.
         let accepted = [8, 16, 20, 24].map(|len| parse(&packet.fragments(1, len)[0]).is_some());
         assert_eq!(accepted, [false, false, false, true]);
     }
@@ -116,7 +120,6 @@ fn each_kind_of_extension_header_is_skipped() {
     };
     let long = |units, len: usize| [vec![UDP, units], vec![0; len - 2]].concat();
     assert_eq!(with(43, &long(2, 24)), Some(expected), "routing");
-    assert_eq!(with(51, &long(2, 16)), Some(expected), "authentication");
     assert_eq!(with(44, &long(0, 8)), Some(expected), "an atomic fragment");
     assert_eq!(with(44, &[vec![44; 1], vec![0; 7], long(0, 8)].concat()), None, "two of those");
     assert_eq!(with(60, &long(2, 8)), None, "longer than the packet");

@@ -1,8 +1,8 @@
 use super::{DB, FAR, JOB, OUTSIDE, WEB, sites};
 use crate::stage::Origin;
 use crate::stage::Verdict::*;
-use crate::stage::memory::{EGRESS_ROUTER, OWN_ROUTER, ROUTER, addresses};
-use crate::stage::packets::{ACK, FIN, Packet, RST, SYN, mac_of};
+use crate::stage::fuzz::memory::{EGRESS_ROUTER, OWN_ROUTER, ROUTER, addresses};
+use crate::stage::fuzz::packets::{ACK, FIN, Packet, RST, SYN, mac_of};
 use crate::tables::Rule;
 use crate::wire::{Address, TCP, UDP};
 
@@ -173,13 +173,24 @@ fn only_an_egress_host_forwards_replies() {
         assert_eq!(site.forward(EGRESS_ROUTER, reply.clone()), Revoked);
         assert_eq!(site.tcp(client, server, SYN), OutboundRequest);
         assert_eq!(site.forward(EGRESS_ROUTER, reply.clone()), Reply);
-        assert_eq!(site.forward(ROUTER, reply.clone()), Revoked);
+        assert_eq!(site.forward(ROUTER, reply.clone()), Denied);
         assert_eq!(site.forward(EGRESS_ROUTER, site.segment(server, client, SYN)), Denied);
 
         // The client's next segment restores a lost entry.
         site.evict();
         assert_eq!(site.tcp(client, server, ACK), OutboundRequest);
-        assert_eq!(site.forward(EGRESS_ROUTER, reply), Request);
+        assert_eq!(site.forward(EGRESS_ROUTER, reply), Reply);
+    }
+}
+
+#[test]
+fn a_revocation_cuts_a_picked_up_connection_through_an_egress_host() {
+    for mut site in sites() {
+        let request = site.segment((OUTSIDE, 1000), (DB, 80), ACK);
+        site.maps.allow(DB.into(), Rule::MESH, TCP, 80);
+        assert_eq!(site.forward(EGRESS_ROUTER, request.clone()), Request);
+        site.maps.rules.clear();
+        assert_eq!(site.forward(EGRESS_ROUTER, request), Revoked);
     }
 }
 
@@ -213,7 +224,8 @@ fn an_error_must_come_from_the_path_of_its_flow() {
         assert_eq!(site.send(error(&inside, WEB)), Reply);
         assert_eq!(site.send(error(&inside, JOB)), Stray);
         assert_eq!(site.forward(EGRESS_ROUTER, error(&inside, OUTSIDE)), Stray);
-        assert_eq!(site.send(error(&error(&inside, DB), WEB)), Stray, "about an error");
+        let reply = site.datagram((WEB, 53), (DB, 1000));
+        assert_eq!(site.send(error(&reply, DB)), Request, "the client's error is no reply");
 
         let other = site.datagram((JOB, 1000), (WEB, 53));
         site.send(other.clone());
@@ -229,7 +241,7 @@ fn an_error_must_come_from_the_path_of_its_flow() {
         site.maps.allow(DB.into(), Rule::MESH, UDP, 80);
         site.forward(ROUTER, site.datagram((OUTSIDE, 1000), (DB, 80)));
         let published = site.datagram((DB, 80), (OUTSIDE, 1000));
-        assert_eq!(site.forward(ROUTER, error(&published, OUTSIDE + 1)), Reply);
+        assert_eq!(site.forward(ROUTER, error(&published, OUTSIDE + 1)), Request);
     }
 }
 

@@ -2,8 +2,9 @@ use proptest::prelude::*;
 
 use super::{DB, FAR, JOB, OUTSIDE, Site, WEB, sites, sites_with_capacity};
 use crate::stage::Verdict::*;
+use crate::stage::fuzz::memory::{EGRESS_ROUTER, Operation, ROUTER};
+use crate::stage::fuzz::packets::{ACK, FIN, RST, SYN};
 use crate::stage::maps::{Expiry, Totals};
-use crate::stage::packets::{ACK, FIN, RST, SYN};
 use crate::stage::table::expire;
 use crate::wire::TCP;
 
@@ -45,7 +46,7 @@ fn a_connection_is_released_after_both_fins() {
 }
 
 #[test]
-fn a_forged_reset_ends_nothing() {
+fn a_connection_continues_after_a_forged_reset() {
     for mut site in sites() {
         site.connect(CLIENT, SERVER);
         assert_eq!(site.tcp(SERVER, CLIENT, RST | ACK), Reply);
@@ -105,6 +106,7 @@ fn an_endpoint_at_its_quota_blocks_no_other() {
         let verdicts = [1, 2, 3, 4, 5].map(|port| site.connect((WEB, port), (DB, 80)));
         assert_eq!(verdicts, [Request, Request, Request, Request, Full]);
         assert_eq!(site.connect((WEB, 6), (JOB, 80)), Request, "untracked");
+        site.tcp((JOB, 80), (WEB, 6), ACK);
         assert_eq!((established(&site), site.maps.totals.overflows), (4, [1, 1]));
 
         assert_eq!(site.connect((FAR, 1), (DB, 80)), Request);
@@ -128,7 +130,42 @@ fn clients_cannot_use_up_their_servers_quota() {
         }
         assert_eq!(site.connect((OUTSIDE, 5), (DB, 80)), Full);
         assert_eq!(site.connect(CLIENT, SERVER), Request);
-        assert_eq!(established(&site), 9);
+        assert_eq!(established(&site), 5);
+    }
+}
+
+#[test]
+fn a_server_cannot_keep_a_closed_clients_flow() {
+    for mut site in sites() {
+        let client = (JOB, 1000);
+        site.connect(client, SERVER);
+        site.tcp(client, SERVER, FIN | ACK);
+        site.now += 5000;
+        site.tcp(SERVER, client, ACK);
+        site.tcp(SERVER, client, SYN);
+        let flow = site.maps.established.values().next().expect("a flow");
+        assert_eq!(flow.idle_ticks(site.now), 5000);
+        site.tcp(SERVER, client, FIN | ACK);
+        assert_eq!(established(&site), 0);
+    }
+}
+
+/// `Site::check` verifies the counters.
+#[test]
+fn a_failed_change_of_a_map_loses_no_connection() {
+    use Operation::*;
+    for operation in [SetTransient, AddEstablished, RemoveEstablished, NewOwner] {
+        for mut site in sites() {
+            site.tcp(CLIENT, SERVER, SYN);
+            site.maps.failing = Some(operation);
+            site.tcp(SERVER, CLIENT, SYN | ACK);
+            site.tcp(CLIENT, SERVER, ACK);
+            if established(&site) == 1 {
+                site.evict();
+            }
+            site.tcp(SERVER, CLIENT, RST);
+            assert_eq!(site.tcp(SERVER, CLIENT, ACK), Reply, "{operation:?}");
+        }
     }
 }
 
@@ -192,12 +229,14 @@ proptest! {
         ),
     ) {
         for mut site in sites_with_capacity(8) {
-            site.connect(CLIENT, SERVER);
+            let server = (OUTSIDE, 443);
+            site.connect(CLIENT, server);
             for (from, to, flags) in &segments {
                 site.tcp(*from, *to, *flags);
+                site.forward(ROUTER, site.segment(server, CLIENT, *flags));
             }
             site.evict();
-            prop_assert_eq!(site.tcp(SERVER, CLIENT, ACK), Reply);
+            prop_assert_eq!(site.forward(EGRESS_ROUTER, site.segment(server, CLIENT, ACK)), Reply);
         }
     }
 }

@@ -3,43 +3,53 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::headers::Source;
-use super::maps::{
-    Flow, Maps, Member, MemberKey, Network, Overflow, OwnerKey, Router, Tier, Totals,
-};
 use super::packets::mac_of;
-use super::{Origin, Verdict, check};
 use crate::flow::FlowKey;
+use crate::stage::headers::Source;
+use crate::stage::maps::{
+    AddressKey, Flow, Holder, Maps, Network, Overflow, OwnerKey, Router, Tier, Totals,
+};
+use crate::stage::{Origin, Verdict, check};
 use crate::tables::{EndpointKey, Flag, Rule};
 use crate::wire::{Address, Be16, Mac};
 
 /// Maps that evict nothing by themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Memory {
-    pub(super) members: BTreeMap<MemberKey, Member>,
-    pub(super) routers: BTreeMap<EndpointKey, Router>,
-    pub(super) rules: BTreeSet<Rule>,
-    pub(super) established: BTreeMap<FlowKey, Flow>,
-    pub(super) transient: BTreeMap<FlowKey, Flow>,
-    pub(super) totals: Totals,
+pub(crate) struct Memory {
+    pub(crate) holders: BTreeMap<AddressKey, Holder>,
+    pub(crate) routers: BTreeMap<EndpointKey, Router>,
+    pub(crate) rules: BTreeSet<Rule>,
+    pub(crate) established: BTreeMap<FlowKey, Flow>,
+    pub(crate) transient: BTreeMap<FlowKey, Flow>,
+    pub(crate) totals: Totals,
     usage: BTreeMap<OwnerKey, i64>,
+    pub(crate) failing: Option<Operation>,
 }
 
-pub(super) const VNI: u32 = 7;
+/// A change of a map that can fail in the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    SetTransient,
+    AddEstablished,
+    RemoveEstablished,
+    NewOwner,
+}
+
+pub(crate) const VNI: u32 = 7;
 /// The MAC of this host's router.
-pub(super) const OWN_ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 1];
+pub(crate) const OWN_ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 1];
 /// The MACs of two other hosts' routers.
-pub(super) const ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 2];
-pub(super) const EGRESS_ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 3];
+pub(crate) const ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 2];
+pub(crate) const EGRESS_ROUTER: [u8; 6] = [2, 0xaa, 0, 0, 1, 3];
 
 /// The IPv4 and the IPv6 address of the endpoint with this number.
-pub(super) fn addresses(endpoint: u8) -> [IpAddr; 2] {
+pub(crate) fn addresses(endpoint: u8) -> [IpAddr; 2] {
     [[10, 128, 1, endpoint].into(), [0xfd00, 0, 0, 1, 0, 0, 0, endpoint.into()].into()]
 }
 
 impl Memory {
     /// A network without endpoints, in a table for this many established flows.
-    pub(super) fn new(capacity: i64) -> Self {
+    pub(crate) fn new(capacity: i64) -> Self {
         let router = |mac, is_egress| {
             (EndpointKey::new(VNI, Mac::new(mac)), Router { is_egress: Flag::new(is_egress) })
         };
@@ -51,26 +61,26 @@ impl Memory {
     }
 
     /// Adds or replaces the endpoint with this number.
-    pub(super) fn set_endpoint(&mut self, endpoint: u8, port: u32, group: u32) {
+    pub(crate) fn set_endpoint(&mut self, endpoint: u8, port: u32, group: u32) {
         for address in addresses(endpoint) {
-            let member = Member { port, group, mac: Mac::new(mac_of(address)), padding: 0 };
-            self.members.insert(MemberKey { vni: VNI, address: address.into() }, member);
+            let holder = Holder { port, group, mac: Mac::new(mac_of(address)), padding: 0 };
+            self.holders.insert(AddressKey { vni: VNI, address: address.into() }, holder);
         }
     }
 
-    pub(super) fn allow(&mut self, group: u32, client: Address, protocol: u8, port: u16) {
+    pub(crate) fn allow(&mut self, group: u32, client: Address, protocol: u8, port: u16) {
         let port = Be16::new(port);
         self.rules.insert(Rule { vni: VNI, group, client, port, protocol: protocol.into() });
     }
 
     /// Runs the stage on a frame.
-    pub(super) fn check(&mut self, origin: Origin, frame: &[u8], now: u32) -> Verdict {
+    pub(crate) fn check(&mut self, origin: Origin, frame: &[u8], now: u32) -> Verdict {
         let network = Network { vni: VNI, router: Mac::new(OWN_ROUTER), padding: 0 };
         check(self, &network, origin, &frame, now)
     }
 
     /// Panics unless the counters match the established flows, and those are within their limits.
-    pub(super) fn check_accounts(&self) {
+    pub(crate) fn check_accounts(&self) {
         let mut expected = BTreeMap::<OwnerKey, i64>::new();
         for (key, flow) in &self.established {
             let owner = OwnerKey { vni: key.vni, owner: flow.owner };
@@ -86,8 +96,8 @@ impl Memory {
 }
 
 impl Maps for Memory {
-    fn member(&mut self, key: &MemberKey) -> Member {
-        self.members.get(key).copied().unwrap_or_default()
+    fn holder(&mut self, key: &AddressKey) -> Holder {
+        self.holders.get(key).copied().unwrap_or_default()
     }
 
     fn router(&mut self, key: &EndpointKey) -> Option<&Router> {
@@ -105,18 +115,24 @@ impl Maps for Memory {
         }
     }
 
-    fn set_transient(&mut self, key: &FlowKey, flow: &Flow) {
+    fn set_transient(&mut self, key: &FlowKey, flow: &Flow) -> bool {
+        if self.failing == Some(Operation::SetTransient) {
+            return false;
+        }
         self.transient.insert(*key, *flow);
+        true
     }
 
     fn add_established(&mut self, key: &FlowKey, flow: &Flow) -> bool {
-        let is_new = !self.established.contains_key(key);
-        self.established.entry(*key).or_insert(*flow);
-        is_new
+        if self.failing == Some(Operation::AddEstablished) || self.established.contains_key(key) {
+            return false;
+        }
+        self.established.insert(*key, *flow);
+        true
     }
 
     fn remove_established(&mut self, key: &FlowKey) -> bool {
-        self.established.remove(key).is_some()
+        self.failing != Some(Operation::RemoveEstablished) && self.established.remove(key).is_some()
     }
 
     fn totals(&mut self) -> Option<&Totals> {
@@ -128,6 +144,9 @@ impl Maps for Memory {
     }
 
     fn charge(&mut self, owner: &OwnerKey, flows: i64) -> bool {
+        if self.failing == Some(Operation::NewOwner) && !self.usage.contains_key(owner) {
+            return false;
+        }
         *self.usage.entry(*owner).or_default() += flows;
         self.totals.established += flows;
         true
