@@ -378,8 +378,8 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                 ]),
             ),
             // ARP and neighbour discovery are answered locally, and another host could use them to
-            // redirect a sandbox's traffic. Recent bridges forward unicast probes, so the drops are
-            // not counted. The probing sandbox then resolves the address again, and loses no packet.
+            // redirect a sandbox's traffic. Recent bridges forward unicast ARP probes, so the drops
+            // are not counted. The sandbox then resolves the address again, and loses no packet.
             (
                 "ip6_remote",
                 Chain::jumped_to([
@@ -425,12 +425,22 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                     // new interface sends some, and each would be flooded to all ports.
                     "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
                     "icmpv6 type nd-neighbor-advert jump check_nd_target",
+                    "icmpv6 type nd-neighbor-solicit meta pkttype other jump unicast_probe",
                     // A forged duplicate address probe would make another endpoint give up its new
                     // address.
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump check_nd_target",
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit accept",
                     "iifname . ip6 saddr @port_ip6 accept",
                     "iifname . ip6 saddr != @port_net6 counter name ip6_source drop",
+                ]),
+            ),
+            // Recent bridges answer only solicitations to a multicast MAC. An unanswered probe of a
+            // remote endpoint would disable the sandbox's IPv6 routes through that endpoint.
+            (
+                "unicast_probe",
+                Chain::jumped_to([
+                    format!("ether daddr set {ND_TARGET} map @nd_macs return"),
+                    "ether daddr set 33:33:00:00:00:01".into(),
                 ]),
             ),
             // The ND target must be an address of the sender. Old versions of `nft` cannot

@@ -97,26 +97,41 @@ async fn another_host_cannot_claim_a_neighbours_address() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unanswered_neighbour_probes_lose_no_packet() {
+async fn an_unanswered_arp_probe_loses_no_packet() {
     let lab = three().await;
     let [a, b] = &lab.hosts;
-    let server = b.sandbox("e").run(|| UdpSocket::bind("[::]:9")).flatten().expect("bound");
+    let server = b.sandbox("e").run(|| UdpSocket::bind("0.0.0.0:9")).flatten().expect("bound");
     server.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let c = a.sandbox("c");
-    let client = c.run(|| UdpSocket::bind("[::]:0")).flatten().expect("bound");
-    for (family, address) in [("ipv4", "10.128.1.9"), ("ipv6", "fd00:0:0:1::9")] {
-        let timers = ["delay_first_probe_time=0", "ucast_solicit=1", "retrans_time_ms=500"];
-        sh(
-            &c,
-            &timers.map(|timer| format!("sysctl -qw net.{family}.neigh.eth0.{timer};")).concat(),
-        );
-        sh(&c, &format!("ip neigh replace {address} dev eth0 lladdr 02:42:00:00:01:09 nud stale"));
-        eventually("the address is resolved again", || {
-            client.send_to(b"x", (address, 9)).expect("sent");
-            server.recv(&mut [0]).expect("each datagram arrives");
-            sh(&c, &format!("ip neigh show {address}")).contains("REACHABLE")
-        })
-        .await;
+    let client = c.run(|| UdpSocket::bind("0.0.0.0:0")).flatten().expect("bound");
+    sh(
+        &c,
+        "sysctl -qw net.ipv4.neigh.eth0.delay_first_probe_time=0 net.ipv4.neigh.eth0.ucast_solicit=1
+         ip neigh replace 10.128.1.9 dev eth0 lladdr 02:42:00:00:01:09 nud stale",
+    );
+    eventually("the address is resolved again", || {
+        client.send_to(b"x", "10.128.1.9:9").expect("sent");
+        server.recv(&mut [0]).expect("each datagram arrives");
+        sh(&c, "ip neigh show 10.128.1.9").contains("REACHABLE")
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn unicast_probes_of_ipv6_neighbours_are_answered() {
+    let lab = three().await;
+    let c = lab.hosts[0].sandbox("c");
+    // Only a unicast probe can now confirm a neighbour.
+    sh(&c, "sysctl -qw net.ipv6.neigh.eth0.mcast_solicit=0");
+    for (address, mac) in [
+        ("fd00:0:0:1::1", "02:aa:00:00:01:01"),
+        ("fd00:0:0:1::6", "02:42:00:00:01:06"),
+        ("fd00:0:0:1::9", "02:42:00:00:01:09"),
+    ] {
+        sh(&c, &format!("ip neigh replace {address} dev eth0 lladdr {mac} nud probe"));
+        let is_confirmed = || sh(&c, &format!("ip neigh show {address}")).contains("REACHABLE");
+        eventually(address, is_confirmed).await;
     }
 }
 
