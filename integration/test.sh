@@ -128,9 +128,17 @@ other_checks() {
 
 bpf_object() { stage "eBPF object" overlay/fastpath/bpf/build.sh --check; }
 
-stage_in_guest() {
-    stage "flow stage in the guest" env "CARGO_TARGET_${host}_RUNNER=$PWD/integration/guest.sh" \
-        cargo test --locked --workspace --test flow_table -- --include-ignored each_listed_difference
+# The agent does not load the flow stage, so no scenario does.
+flow_stage_in_guest() {
+    local output
+    if [ "$(id -u)" -ne 0 ]; then
+        echo "ignored: needs root"
+        return
+    fi
+    output=$(env "CARGO_TARGET_${host}_RUNNER=timeout 900 $PWD/integration/guest.sh" \
+        cargo test --locked --workspace --test flow_table -- --include-ignored each_listed_difference) || true
+    echo "$output"
+    [[ $output = *" 1 passed"* ]]
 }
 
 run_suite() {
@@ -139,7 +147,7 @@ run_suite() {
     run_tests --no-tests=warn || code=$?
     if [ "$1" = release ]; then other_checks; fi
     if [ "$1" = dataplane ]; then bpf_object; fi
-    if [ "$1" = guests ]; then stage_in_guest; fi
+    if [ "$1" = guests ]; then stage "flow stage in a guest" flow_stage_in_guest; fi
     return "$code"
 }
 
@@ -189,6 +197,6 @@ else
     stage "tests" run_tests
     other_checks
     bpf_object
-    stage_in_guest
+    stage "flow stage in a guest" flow_stage_in_guest
 fi
 echo "== all stages of test.sh: $SECONDS s"

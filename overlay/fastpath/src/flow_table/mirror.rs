@@ -35,8 +35,15 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
         self.copy.values().flatten()
     }
 
-    pub(super) fn get(&self, vni: u32, key: &K) -> Option<&V> {
-        self.copy.get(&vni)?.get(key)
+    pub(super) fn network(&self, vni: u32) -> impl Iterator<Item = (&K, &V)> {
+        self.copy.get(&vni).into_iter().flatten()
+    }
+
+    /// Gives a network these entries. The new ones come first, unless the map is too full for that.
+    pub(super) fn replace(&mut self, vni: u32, desired: &BTreeMap<K, V>) -> Result<(), Error> {
+        let written = self.write(vni, desired);
+        self.prune(vni, desired)?;
+        written.or_else(|_| self.write(vni, desired))
     }
 
     /// Adds and replaces entries. A full map does not stop the replacements.

@@ -103,23 +103,34 @@ impl Object {
         self.networks.set(slot.into(), &network, 0).map_err(|e| failure("write", "networks", &e))
     }
 
-    /// Replaces a network's entries, in an order that allows nothing but what the old or the new
-    /// policies allow. While the rules of both fit the map, it refuses nothing that both allow.
+    /// Replaces a network's entries. No single transaction can, so the order keeps each endpoint
+    /// between its old and its new policies. The exception is an endpoint that leaves a group while
+    /// another joins it: it briefly has that group's new rules.
     pub(super) fn write(&mut self, vni: u32, entries: &Entries) -> Result<(), Error> {
         // Rules name a client by its address, so an address that moves has no holder meanwhile.
-        let mut staying = entries.holders.clone();
-        staying.retain(|key, new| self.holders.get(vni, key).is_some_and(|old| old.mac == new.mac));
+        let mut staying = BTreeMap::new();
+        let mut joined_groups = BTreeSet::new();
+        for (key, old) in self.holders.network(vni) {
+            if let Some(new) = entries.holders.get(key).filter(|new| new.mac == old.mac) {
+                staying.insert(*key, *new);
+                if new.group != old.group {
+                    joined_groups.insert(new.group);
+                }
+            }
+        }
+        // A group gets its new rules before an endpoint joins it, or else after one has left.
+        let is_early = |(rule, _): &(&Rule, &u8)| joined_groups.contains(&rule.group);
+        let unchanged = self.rules.network(vni).filter(|entry| !is_early(entry));
+        let early_rules = unchanged.chain(entries.rules.iter().filter(is_early));
+        let early_rules = early_rules.map(|(rule, value)| (*rule, *value)).collect();
+
         let mut failures = Failures::default();
         failures.check(self.holders.prune(vni, &staying));
-        let did_rules_fit = self.rules.write(vni, &entries.rules).is_ok();
+        failures.check(self.rules.replace(vni, &early_rules));
         failures.check(self.holders.write(vni, &staying));
-        failures.check(self.rules.prune(vni, &entries.rules));
-        if !did_rules_fit {
-            failures.check(self.rules.write(vni, &entries.rules));
-        }
+        failures.check(self.rules.replace(vni, &entries.rules));
         failures.check(self.holders.write(vni, &entries.holders));
-        failures.check(self.routers.prune(vni, &entries.routers));
-        failures.check(self.routers.write(vni, &entries.routers));
+        failures.check(self.routers.replace(vni, &entries.routers));
         failures.into_result()
     }
 

@@ -277,7 +277,7 @@ async fn a_new_agent_adopts_the_table_under_traffic() {
 #[ignore = "needs root"]
 async fn a_missing_filter_fails_closed_and_is_repaired() {
     let mut site = Site::start(&[]).await;
-    for client in [address(NEIGHBOUR, false), address(WEB, false)] {
+    for client in [address(NEIGHBOUR, false), address(WEB, false), address(WEB, true)] {
         site.policies.allowed.insert(AllowRule::Host(DB.into(), client));
     }
     site.sync();
@@ -329,7 +329,7 @@ async fn routed_connections_are_checked_too() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_network_that_returns_gets_new_filters_and_rules() {
-    let mut site = Site::start(&[WEB]).await;
+    let mut site = Site::start(&[NEIGHBOUR]).await;
     let host = &mut site.lab.hosts[1];
     let network = host.intent.networks.remove(&APP).expect("the network");
     site.tables[1].sync(&host.intent).expect("a sync");
@@ -340,6 +340,6 @@ async fn a_network_that_returns_gets_new_filters_and_rules() {
     stage::act_on_verdicts(host, &site.policies);
 
     site.allow(&[JOB]);
-    assert!(site.is_refused(WEB));
+    assert!(site.is_refused(NEIGHBOUR));
     site.connect(JOB, false).expect("allowed");
 }

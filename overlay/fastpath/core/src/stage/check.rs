@@ -137,8 +137,11 @@ impl Packet<'_> {
         if kind == Kind::Query || tcp_flags & (SYN | ACK) == SYN {
             return self.check_opening(maps, &oriented);
         }
-        // Such a router forwards no replies, and must not change the flows of other paths.
+        // Such a router forwards no replies, and must not change the endpoint's own flows.
         if self.sender == Sender::Router && !self.may_connect(maps) {
+            if table::find(maps, &oriented, self.now, |_| {}).direction == Direction::Request {
+                table::demote(maps, &oriented.key);
+            }
             return Verdict::Denied;
         }
         let found = table::follow(maps, &oriented, self.headers, self.now);
@@ -195,7 +198,7 @@ impl Packet<'_> {
     /// from the flow's other end, or from outside if that end is outside.
     fn check_error(&self, maps: &mut impl Maps, source: &impl Source, family: Family) -> Verdict {
         if self.sender == Sender::Host {
-            return self.pass(Direction::Reply);
+            return self.pass(Direction::Unknown);
         }
         let mut quote = Headers::default();
         if !quote.parse_quote(source, family, self.headers)
@@ -211,7 +214,9 @@ impl Packet<'_> {
         };
         let found = table::find(maps, &OrientedKey::for_flow(self.vni, &quote), self.now, |_| {});
         // The endpoint's own connections do not pass such a router.
-        let is_off_path = self.sender == Sender::Router && found.direction == Direction::Request;
+        let is_off_path = self.sender == Sender::Router
+            && found.direction == Direction::Request
+            && !found.is_picked_up;
         if is_from_peer && found.exists && !is_off_path {
             self.pass(found.direction.reversed())
         } else {

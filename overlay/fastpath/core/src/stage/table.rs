@@ -188,6 +188,7 @@ impl Totals {
 pub(super) struct Lookup {
     pub(super) exists: bool,
     pub(super) direction: Direction,
+    pub(super) is_picked_up: bool,
     tier: Tier,
 }
 
@@ -198,21 +199,28 @@ pub(super) fn find(
     now: u32,
     update: impl FnOnce(&mut Flow),
 ) -> Lookup {
-    let missing = Lookup { exists: false, direction: Direction::Unknown, tier: Tier::Transient };
+    let missing = Lookup {
+        exists: false,
+        direction: Direction::Unknown,
+        is_picked_up: false,
+        tier: Tier::Transient,
+    };
+    let describe = |flow: &Flow, tier| Lookup {
+        exists: true,
+        direction: flow.direction(oriented),
+        is_picked_up: flow.is_picked_up.get(),
+        tier,
+    };
     if oriented.key.protocol == TCP.into()
         && let Some(flow) = maps.flow(Tier::Established, &oriented.key)
     {
         update(flow);
-        return Lookup {
-            exists: true,
-            direction: flow.direction(oriented),
-            tier: Tier::Established,
-        };
+        return describe(flow, Tier::Established);
     }
     match maps.flow(Tier::Transient, &oriented.key) {
         Some(flow) if !flow.has_timed_out(&oriented.key, now) => {
             update(flow);
-            Lookup { exists: true, direction: flow.direction(oriented), ..missing }
+            describe(flow, Tier::Transient)
         }
         _ => missing,
     }
@@ -303,7 +311,7 @@ pub(super) fn demote(maps: &mut impl Maps, key: &FlowKey) {
 }
 
 /// Demotes an idle flow for the agent, which cannot change a counter atomically. Returns `false` if
-/// the flow has had a packet meanwhile.
+/// the flow is gone, or has had a packet meanwhile.
 pub fn expire(maps: &mut impl Maps, expiry: &Expiry) -> bool {
     let flow = maps.flow(Tier::Established, &expiry.key);
     let is_idle = flow.is_some_and(|flow| flow.last_seen == expiry.last_seen);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::memory::addresses;
+use super::memory::{EGRESS_ROUTER, ROUTER, addresses};
 use super::packets::{ACK, SYN, mac_of};
 use super::{ALLOWED_PORT, CLIENT, FROM_HOST, FROM_TUNNEL, OTHER, SERVER};
 
@@ -25,6 +25,10 @@ fn is_server(address: IpAddr) -> bool {
     addresses(SERVER).contains(&address)
 }
 
+fn is_outside(address: IpAddr) -> bool {
+    [SERVER, CLIENT, OTHER].iter().all(|endpoint| !addresses(*endpoint).contains(&address))
+}
+
 impl Oracle {
     /// Checks a frame that has passed.
     pub(super) fn verify(&mut self, origin: u8, frame: &[u8]) {
@@ -36,6 +40,14 @@ impl Oracle {
                     assert_eq!(origin, own, "a forged address");
                     assert_eq!(frame[6..12], mac_of(packet.source), "a forged MAC");
                 }
+            }
+            if is_outside(packet.source) {
+                assert_eq!(origin, FROM_TUNNEL, "an external address from a port");
+                assert!([ROUTER, EGRESS_ROUTER].iter().any(|mac| frame[6..12] == *mac));
+                let is_related =
+                    packet.is_later_fragment || matches!(packet.icmp_type(), Some(IcmpType::Error));
+                let may_arrive = frame[6..12] == EGRESS_ROUTER || is_related;
+                assert!(may_arrive || !is_server(packet.destination), "a reply off its path");
             }
             let is_for_server = frame[..6] == mac_of(addresses(SERVER)[0]);
             assert!(!is_for_server || is_server(packet.destination), "a foreign address");
@@ -61,9 +73,6 @@ impl Oracle {
             Some(IcmpType::Error) => {
                 let quote = Summary::parse(&packet.transport[8..], true);
                 let is_peer = packet.source == quote.destination;
-                let is_outside = |address| {
-                    [SERVER, CLIENT, OTHER].iter().all(|own| !addresses(*own).contains(&address))
-                };
                 quote.source == packet.destination
                     && self.flows.contains(&quote.outbound_tuple())
                     && (is_peer || is_outside(packet.source) && is_outside(quote.destination))
@@ -156,14 +165,17 @@ impl<'a> Summary<'a> {
         })
     }
 
-    /// An ICMP query has its identifier as the client's port.
+    /// An ICMP query has its identifier as the client's port, and its type and code as the server's.
     fn ports(&self) -> [u16; 2] {
         if self.is_later_fragment {
             return [0; 2];
         }
         match self.icmp_type() {
-            Some(IcmpType::Request) => [word(self.transport, 4), 0],
-            Some(IcmpType::Reply) => [0, word(self.transport, 4)],
+            Some(IcmpType::Request) => [word(self.transport, 4), word(self.transport, 0)],
+            Some(IcmpType::Reply) => {
+                let request_type = self.transport[0].checked_sub(1).unwrap_or(8);
+                [u16::from_be_bytes([request_type, self.transport[1]]), word(self.transport, 4)]
+            }
             None if matches!(self.protocol, 6 | 17 | 132 | 136) => {
                 [word(self.transport, 0), word(self.transport, 2)]
             }

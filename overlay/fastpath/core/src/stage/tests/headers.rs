@@ -120,6 +120,8 @@ fn each_kind_of_extension_header_is_skipped() {
     };
     let long = |units, len: usize| [vec![UDP, units], vec![0; len - 2]].concat();
     assert_eq!(with(43, &long(2, 24)), Some(expected), "routing");
+    let without_ports = expected.map(|end| SocketAddr::new(end.ip(), 0));
+    assert_eq!(with(51, &long(2, 16)), Some(without_ports), "authentication is a protocol");
     assert_eq!(with(44, &long(0, 8)), Some(expected), "an atomic fragment");
     assert_eq!(with(44, &[vec![44; 1], vec![0; 7], long(0, 8)].concat()), None, "two of those");
     assert_eq!(with(60, &long(2, 8)), None, "longer than the packet");

@@ -242,6 +242,10 @@ fn an_error_must_come_from_the_path_of_its_flow() {
         site.forward(ROUTER, site.datagram((OUTSIDE, 1000), (DB, 80)));
         let published = site.datagram((DB, 80), (OUTSIDE, 1000));
         assert_eq!(site.forward(ROUTER, error(&published, OUTSIDE + 1)), Request);
+
+        let picked_up = site.segment((DB, 80), (OUTSIDE, 1000), ACK);
+        site.send(picked_up.clone());
+        assert_eq!(site.forward(ROUTER, error(&picked_up, OUTSIDE + 1)), Reply);
     }
 }
 

@@ -6,6 +6,7 @@ use crate::stage::fuzz::memory::{EGRESS_ROUTER, Operation, ROUTER};
 use crate::stage::fuzz::packets::{ACK, FIN, RST, SYN};
 use crate::stage::maps::{Expiry, Totals};
 use crate::stage::table::expire;
+use crate::tables::Rule;
 use crate::wire::TCP;
 
 /// The isolated endpoint is the client, so the server's segments pass only with the flow.
@@ -75,6 +76,21 @@ fn a_revoked_connection_is_released() {
         site.isolate(WEB);
         assert_eq!(site.tcp(CLIENT, SERVER, ACK), Denied);
         assert_eq!(site.tcp(SERVER, CLIENT, ACK), Revoked);
+        assert_eq!(established(&site), 0);
+    }
+}
+
+#[test]
+fn a_revoked_connection_of_the_mesh_is_released() {
+    for mut site in sites() {
+        let (client, server) = ((OUTSIDE, 1000), (DB, 80));
+        site.maps.allow(DB.into(), Rule::MESH, TCP, 80);
+        site.forward(ROUTER, site.segment(client, server, SYN));
+        site.tcp(server, client, SYN | ACK);
+        site.forward(ROUTER, site.segment(client, server, ACK));
+        assert_eq!(established(&site), 1);
+        site.maps.rules.clear();
+        assert_eq!(site.forward(ROUTER, site.segment(client, server, ACK)), Denied);
         assert_eq!(established(&site), 0);
     }
 }
