@@ -398,8 +398,9 @@ fn guards_table(network: &NetworkIntent) -> Table {
         }
         for address in addresses {
             if let IpAddr::V6(address) = address {
-                let owner = element![Value::Raw(address.octets()) => endpoint.mac];
-                add_element(&mut elements, "nd_macs", owner);
+                let target = Value::Raw(address.octets());
+                add_element(&mut elements, "nd_targets", element![target.clone()]);
+                add_element(&mut elements, "nd_macs", element![target => endpoint.mac]);
             }
         }
     }

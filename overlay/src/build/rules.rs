@@ -435,11 +435,13 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
                 ]),
             ),
             // Recent bridges answer only solicitations to a multicast MAC. An unanswered probe of a
-            // remote endpoint would disable the sandbox's IPv6 routes through that endpoint.
+            // remote endpoint would disable the sandbox's IPv6 routes through that endpoint. The local
+            // ports get a copy, as of any solicitation. A local endpoint's probe keeps its MAC,
+            // because the reply would confirm an outdated one.
             (
                 "unicast_probe",
                 Chain::jumped_to([
-                    format!("ether daddr set {ND_TARGET} map @nd_macs return"),
+                    format!("{ND_TARGET} @nd_targets return"),
                     "ether daddr set 33:33:00:00:00:01".into(),
                 ]),
             ),
@@ -476,6 +478,8 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
         ],
     );
     rules.sets.insert("nd_macs".into(), Set::map(format!("typeof {ND_TARGET} : ether saddr")));
+    // Old versions of `nft` cannot match the keys of a map.
+    rules.sets.insert("nd_targets".into(), Set::from_spec(format!("typeof {ND_TARGET}")));
     rules
 }
 

@@ -133,6 +133,13 @@ async fn unicast_probes_of_ipv6_neighbours_are_answered() {
         let is_confirmed = || sh(&c, &format!("ip neigh show {address}")).contains("REACHABLE");
         eventually(address, is_confirmed).await;
     }
+    sh(
+        &c,
+        "sysctl -qw net.ipv6.neigh.eth0.ucast_solicit=1
+         ip neigh replace fd00:0:0:1::6 dev eth0 lladdr 02:42:00:00:01:09 nud probe",
+    );
+    let has_failed = || sh(&c, "ip neigh show fd00:0:0:1::6").contains("FAILED");
+    eventually("an outdated MAC is not confirmed", has_failed).await;
 }
 
 #[tokio::test]
