@@ -130,15 +130,15 @@ bpf_object() { stage "eBPF object" overlay/fastpath/bpf/build.sh --check; }
 
 # The agent does not load the flow stage, so no scenario does.
 flow_stage_in_guest() {
-    local output
+    local output code=0
     if [ "$(id -u)" -ne 0 ]; then
         echo "ignored: needs root"
         return
     fi
     output=$(env "CARGO_TARGET_${host}_RUNNER=timeout 900 $PWD/integration/guest.sh" \
-        cargo test --locked --workspace --test flow_table -- --include-ignored each_listed_difference) || true
+        cargo test --locked --workspace --test flow_table -- --include-ignored each_listed_difference) || code=$?
     echo "$output"
-    [[ $output = *" 1 passed"* ]]
+    [[ $code -eq 0 && $output = *" 1 passed"* ]]
 }
 
 run_suite() {

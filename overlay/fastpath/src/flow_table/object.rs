@@ -126,7 +126,9 @@ impl Object {
 
         let mut failures = Failures::default();
         failures.check(self.holders.prune(vni, &staying));
-        failures.check(self.rules.replace(vni, &early_rules));
+        // The old rules can leave too little room. The next replacement reports a lasting lack.
+        let _ = self.rules.write(vni, &early_rules);
+        failures.check(self.rules.prune(vni, &early_rules));
         failures.check(self.holders.write(vni, &staying));
         failures.check(self.rules.replace(vni, &entries.rules));
         failures.check(self.holders.write(vni, &entries.holders));

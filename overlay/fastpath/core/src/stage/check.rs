@@ -213,7 +213,7 @@ impl Packet<'_> {
             !maps.holder(&AddressKey { vni: self.vni, address: peer }).exists()
         };
         let found = table::find(maps, &OrientedKey::for_flow(self.vni, &quote), self.now, |_| {});
-        // The endpoint's own connections do not pass such a router.
+        // The endpoint's own connections do not pass such a router. A picked-up one may be a client's.
         let is_off_path = self.sender == Sender::Router
             && found.direction == Direction::Request
             && !found.is_picked_up;
