@@ -436,8 +436,8 @@ pub(crate) fn guards(tunnel: &str) -> Ruleset {
             ),
             // Recent bridges answer only solicitations to a multicast MAC. An unanswered probe of a
             // remote endpoint would disable the sandbox's IPv6 routes through that endpoint. The local
-            // ports get a copy, as of any solicitation. A local endpoint's probe keeps its MAC,
-            // because the reply would confirm an outdated one.
+            // ports get a copy, as of any solicitation. A probe for a local endpoint keeps its
+            // destination MAC, because the reply would confirm an outdated one.
             (
                 "unicast_probe",
                 Chain::jumped_to([

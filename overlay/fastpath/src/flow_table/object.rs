@@ -127,8 +127,7 @@ impl Object {
         let mut failures = Failures::default();
         failures.check(self.holders.prune(vni, &staying));
         // The old rules can leave too little room. The next replacement reports a lasting lack.
-        let _ = self.rules.write(vni, &early_rules);
-        failures.check(self.rules.prune(vni, &early_rules));
+        let _ = self.rules.replace(vni, &early_rules);
         failures.check(self.holders.write(vni, &staying));
         failures.check(self.rules.replace(vni, &entries.rules));
         failures.check(self.holders.write(vni, &entries.holders));
